@@ -17,9 +17,11 @@ __all__ = ["main"]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. ``arguments`` defaults to ``sys.argv[1:]``."""
     _reserve_standard_streams()
-    is_server = arguments is None and "run" in sys.argv[1:3] and sys.argv[1] != "lock"
+    # Detect "zmqraft run" and "zmqraft kv run". A caller that passes arguments keeps its own signal handlers.
+    is_server = arguments is None and "run" in sys.argv[1:3]
     if is_server:
-        # Importing the server can take a second, and only then does `run_peer` install its handlers.
+        # Importing the server can take a second, and only then does `run_peer` install its signal handlers. Until
+        # then, a signal must end the process with the status of a clean shutdown.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: os._exit(0))
     try:
@@ -35,11 +37,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         status = run_command(arguments)
         is_flushed = LOG_QUEUE.flush(EXIT_WAIT) and _flush_stderr()
         if is_server and not is_flushed:
-            # A normal exit would wait for the blocked handler, or report a broken pipe as a failure of the service.
+            # A log handler is blocked, or standard error is a broken pipe. A normal exit would wait for the handler,
+            # or report the broken pipe as a failure of the service.
             os._exit(status)
         return status
     except KeyboardInterrupt:
-        return 128 + signal.SIGINT
+        return 128 + signal.SIGINT  # The shell's exit status for a process that a signal has killed.
 
 
 def _flush_stderr() -> bool:

@@ -1,6 +1,10 @@
 """Backup files, which hold the retained history of a cluster. See docs/backup.md, "File format".
 
-``state`` and ``history`` also read the cluster through such a file, so that a slow pager cannot outlast the history.
+A backup consists of a header line, a sequence of MessagePack values, and a checksum. The values are the members, the
+chunks of the snapshot, and then the log entries.
+
+Commands such as ``state`` and ``history`` also read a running cluster by downloading a temporary backup first. If they
+streamed the log instead, the cluster could compact it while a pager holds up their output.
 """
 
 from __future__ import annotations
@@ -44,9 +48,10 @@ _MAGIC_SIZE_MAX: Final = 32
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
 _READ_SIZE: Final = 1024 * 1024
 _MEMBER_COUNT_MAX: Final = 256
-#: Terms, revisions and times beyond this would overflow in a restored cluster. As a time, it is in the year 6536.
+#: The largest valid term, revision or time. A larger value would overflow in a restored cluster. As a time in
+#: microseconds, this limit is in the year 6536.
 _NUMBER_MAX: Final = 2**57
-#: What malformed data raises in the code that decodes it.
+#: The exceptions that the decoders can raise for malformed data.
 _MALFORMED: Final = (
     ArithmeticError,
     AttributeError,
@@ -69,7 +74,7 @@ backup_option = click.option(
 
 
 class ReplayedEntry(NamedTuple):
-    """The effect of one entry."""
+    """A *step* of a replay: the transactions in one log entry, and the states before and after that entry."""
 
     before: Store
     transactions: list[entries.Committed]
@@ -84,25 +89,31 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         Progress(console=Console(stderr=True), transient=True, disable=not is_terminal) as progress,
     ):
         task = progress.add_task("Connecting", total=None)
+        # The last index that the snapshot covers, and the last index that has been downloaded.
         base_index = 0
         index = 0
         last_index = log.read_index(timeout=cluster.timeout)
-        members = {peer_id: split_key(url)[0] for peer_id, url in log.request_config(timeout=cluster.timeout).peers}
+        config = log.request_config(timeout=cluster.timeout)
+        members = {peer_id: split_key(url)[0] for peer_id, url in config.peers}
         start = file.write(_MAGIC + msgpack.packb(members))
-        # The end of the usable data. The leader may compact its log, or change, at any point of the download.
+        # The usable data is between the file offsets `start` and `end`. Only an incomplete snapshot can follow `end`.
+        # That snapshot may never be completed, because the leader can change or compact its log at any time.
         end = start
         snapshot_end = start
         while index < last_index:
             item = log.get_batch(cluster.timeout)
-            if not isinstance(item, SnapshotChunk) or item.offset == 0:
+            continues_snapshot = isinstance(item, SnapshotChunk) and item.offset != 0
+            if not continues_snapshot:
                 _discard_after(file, end)
             if isinstance(item, SnapshotChunk):
                 if item.offset == 0 and not item.data.startswith(SNAPSHOT_MAGIC):
+                    # If the data has another format of zmqraft, `formats.check` raises a more specific error.
                     formats.check(item.data, "the snapshot of the cluster")
                     raise click.ClickException(_NO_OBJECTS)
                 file.write(msgpack.packb(item.data))
                 progress.update(task, description="Snapshot", completed=item.offset + len(item.data), total=item.size)
                 if item.is_last:
+                    # The complete snapshot replaces everything that was downloaded before it.
                     _discard_between(file, start, end)
                     base_index = item.index
                     index = item.index
@@ -117,7 +128,9 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         raise click.ClickException(_NO_OBJECTS)
     file.write(_digest(file, end))
     file.flush()
-    if end == snapshot_end and _is_unfinished_restore(file):
+    # A restore is finished by the first entry after the restored snapshot.
+    has_entries = end != snapshot_end
+    if not has_entries and _is_unfinished_restore(file):
         raise click.ClickException(
             "the peer that responded has an unfinished restore. To finish it, start the other peers with empty data "
             "directories. To read the old cluster instead, which may have newer writes, stop the restored peers. For "
@@ -138,7 +151,7 @@ def _write_entries(file: IO[bytes], batch: EntryBatch) -> None:
 
 def _is_unfinished_restore(file: IO[bytes]) -> bool:
     """Return whether the snapshot in a download is the one that ``zmqraft restore`` has written."""
-    # The first value holds the members.
+    # Skip the first value, which holds the members.
     chunks = islice(_read_values(file, "the download"), 1, None)
     _, entry_id, _ = snapshot_header(chunks)
     return entry_id == RESTORED
@@ -151,7 +164,7 @@ def _discard_after(file: IO[bytes], offset: int) -> None:
 
 
 def _discard_between(file: IO[bytes], target: int, offset: int) -> None:
-    """Move the bytes from ``offset`` on back to ``target``."""
+    """Remove the bytes from ``target`` up to ``offset``, by moving the rest of the file back to ``target``."""
     if target < offset:
         for data in _read(file, offset, file.tell()):
             file.seek(target)
@@ -174,9 +187,9 @@ def _digest(file: IO[bytes], size: int) -> bytes:
 
 @contextlib.contextmanager
 def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[ReplayedEntry]]:
-    """`replay` a backup file, or else the history of the cluster.
+    """Open a backup file, or download the history of the cluster if ``backup`` is None, and `replay` it.
 
-    Decode records inside the context, which raises CorruptionError if they turn out to be malformed.
+    Decode the records inside the ``with`` block, which converts errors from malformed data into CorruptionError.
     """
     name = backup or "the history of the cluster"
     file = _download_temporary(cluster) if backup is None else open(backup, "rb")  # noqa: SIM115
@@ -193,16 +206,16 @@ def _decoding(name: str) -> Iterator[None]:
 
 
 def _download_temporary(cluster: ClusterAddress) -> IO[bytes]:
-    # After a write error, closing the file fails too.
+    # After a write error, closing the file fails too. So `wrap_os_errors` must enclose the stack that closes the file.
     with wrap_os_errors(f"write a temporary file in {tempfile.gettempdir()} (TMPDIR)"), contextlib.ExitStack() as stack:
         file = stack.enter_context(tempfile.TemporaryFile())
         download(cluster, file)
-        stack.pop_all()
+        stack.pop_all()  # The download has succeeded, so keep the file open.
     return file
 
 
 def read_members(file: IO[bytes], name: str) -> dict[str, str]:
-    """Verify a backup, and return the addresses of the members at its time, by id.
+    """Verify a backup, and return the addresses of the members at the time of the backup, by id.
 
     Raises:
         CorruptionError: The file is damaged, or is not a backup.
@@ -212,23 +225,28 @@ def read_members(file: IO[bytes], name: str) -> dict[str, str]:
 
 def _next_members(values: Iterator[Any], name: str) -> dict[str, str]:
     try:
-        return {peer_id: parse_url(url) for peer_id, url in next(values, None).items()}  # type: ignore[union-attr]
+        # If the value is missing or is not a map, `items` raises AttributeError.
+        members: Any = next(values, None)
+        return {peer_id: parse_url(url) for peer_id, url in members.items()}
     except (AttributeError, ConfigurationError, ValueError, TypeError, msgpack.UnpackException) as error:
         raise CorruptionError(f"{name} is invalid: it does not start with the members of its cluster") from error
 
 
 def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
-    """Verify a backup. Then yield a step without transactions for its snapshot, and one for each entry.
+    """Verify a backup, and yield a `ReplayedEntry` for each of its entries.
+
+    An additional first step has no transactions. It holds the state of the snapshot, or an empty state.
 
     Raises:
         CorruptionError: The file is damaged, or is not a backup.
     """
     values = _read_values(file, name)
     loader = SnapshotLoader()
-    _next_members(values, name)
+    _next_members(values, name)  # Validates and skips the members.
     with _decoding(name):
         value = next(values, None)
         store = Store({})
+        # The chunks of the snapshot are bytes, and the entries that follow are (term, payload) pairs.
         if isinstance(value, bytes):
             formats.check(value, f"the snapshot in {name}")
             loader.feed(value.removeprefix(SNAPSHOT_MAGIC))
@@ -239,17 +257,20 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
         while value is not None:
             term, payload = value
             formats.check(payload, f"an entry in {name}")
+            # A large entry is split into fragments. `entry` is None until the last fragment has been read.
             _, entry = entries.assemble(store.fragments, payload)
             if entry is not None:
                 _check_complete(entry[len(entries.MAGIC) :])
             before = store
             store = _checked(entries.apply(store, term, payload))
             if entry is not None:
-                yield ReplayedEntry(before, [*entries.decode(entry)[1]], store)
+                _, transactions = entries.decode(entry)
+                yield ReplayedEntry(before, list(transactions), store)
             value = next(values, None)
 
 
 def _checked(store: Store) -> Store:
+    """Return the store, or raise ValueError if one of its counters is out of range."""
     for field in ("term", "revision", "time_us", "uptime_us"):
         value = getattr(store, field)
         if type(value) is not int or not 0 <= value <= _NUMBER_MAX:
@@ -258,7 +279,9 @@ def _checked(store: Store) -> Store:
 
 
 def _check_complete(data: bytes) -> None:
-    """Raise ValueError if an entry ends within a value. Unpacking would allocate the arrays that it only announces."""
+    """Raise ValueError if an entry ends in the middle of a MessagePack value."""
+    # Check this before unpacking. The unpacker allocates an array as soon as it reads the array's length, so a short,
+    # malformed entry could exhaust the memory.
     scanner = msgpack.Unpacker(max_buffer_size=len(data))
     scanner.feed(data)
     while scanner.tell() < len(data):
@@ -267,16 +290,21 @@ def _check_complete(data: bytes) -> None:
 
 
 def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
+    """Verify the header line and the checksum of a backup, and then yield its MessagePack values."""
     if not file.seekable():
         raise click.ClickException(f"{name} is a pipe, but a backup is verified before it is used; save it to a file")
     size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
     file.seek(0)
-    if (magic := _ANY_MAGIC.match(file.read(_MAGIC_SIZE_MAX))) is None:
+    magic = _ANY_MAGIC.match(file.read(_MAGIC_SIZE_MAX))
+    if magic is None:
         raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
-    # Before the checksum, which another format may compute differently.
+    # Check the format before the checksum, because another format may compute its checksum differently.
     formats.check_number(int(magic[1]), name)
-    if _digest(file, size) != file.read():
+    # Computing the digest leaves the file position at the stored digest.
+    digest = _digest(file, size)
+    if digest != file.read():
         raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")
+    # max_buffer_size=0 selects the largest limit. The only arrays are the (term, payload) pairs.
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=2, max_map_len=_MEMBER_COUNT_MAX)
     for data in _read(file, magic.end(), size):
         unpacker.feed(data)
@@ -284,7 +312,7 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
 
 
 def state_before(steps: Iterator[ReplayedEntry], revision: int | None) -> Store:
-    """Return the state just before a revision, or the last state."""
+    """Return the state just before a revision, or the latest state if ``revision`` is None."""
     store = next(steps).after
     if revision is not None and revision <= store.revision:
         raise click.ClickException(
@@ -294,13 +322,15 @@ def state_before(steps: Iterator[ReplayedEntry], revision: int | None) -> Store:
         if revision is not None and revision <= store.revision:
             if gaps.is_skipped(store, revision):
                 raise click.ClickException(f"revision {revision} was skipped by a restore or a recovery; is it a typo?")
+            # This entry contains the revision. Apply only the transactions that precede it.
             spaces = before.spaces.copy()
             last = before.revision
             for each in transactions:
                 if each.revision >= revision:
                     break
                 apply_writes(spaces, each.writes, each.revision)
-                last = each.revision or last
+                if each.revision != 0:  # The library's bookkeeping has no revision.
+                    last = each.revision
             return store._replace(spaces=spaces, revision=last)
     if revision is not None:
         raise click.ClickException(f"revision {revision} is too new: the history ends with {store.revision}")

@@ -29,15 +29,16 @@ def backup(cluster: ClusterAddress, file: Path) -> None:
     if str(file) == "-":
         raise click.ClickException("a backup cannot be written to standard output; name a file")
     _check_absent(file)
-    # Schedulers end an overdue job with SIGTERM, which would otherwise leave the partial file behind.
+    # Handle SIGTERM like Ctrl-C, so that the partial file is removed. Schedulers end an overdue job with SIGTERM.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with wrap_os_errors(f"write {file}"):
-        handle, name = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
+        handle, name = tempfile.mkstemp(suffix=".partial", prefix=f".{file.name}.", dir=file.parent)
         try:
             with open(handle, "w+b") as partial:
                 inherit_owner(name)
                 download(cluster, partial)
                 os.fsync(handle)
+            # Another process may have created the file during the download.
             _check_absent(file)
             Path(name).rename(file)
         finally:

@@ -24,8 +24,10 @@ def bootstrap(address: ClusterAddress) -> None:
     Fails if any reachable peer has data. Takes effect once, and changes no settings.
     """
     cluster = address.probe()
-    if with_data := [peer.id for peer in cluster.peers if peer.log and peer.log.last_index]:
+    with_data = [peer.id for peer in cluster.peers if peer.log and peer.log.last_index > 0]
+    if with_data:
         raise RequestError(f"a cluster already exists, with data on {names(with_data)}; see zmqraft doctor")
+    # The unadmitted peers are those that have started without data, and may not vote yet.
     if not cluster.unadmitted:
         raise RequestError("no reachable peer is waiting to be bootstrapped; see zmqraft doctor")
     url = cluster.unadmitted[0].url

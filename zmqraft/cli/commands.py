@@ -26,7 +26,8 @@ _SECTIONS = {
     "Read and write": ("state", "history", "kv", "log", "console"),
     "Administer": ("check", "member", "keys", "locks", "jobs", "timers", "backup", "restore", "data"),
 }
-#: Raised by click 8.2 and later for a group without a subcommand. Older versions print the help themselves.
+#: Raised by click 8.2 and later for a group without a subcommand. Older versions print the help themselves. For
+#: those, this is an empty tuple, which `isinstance` never matches.
 _NO_SUBCOMMAND = getattr(click.exceptions, "NoArgsIsHelpError", ())
 
 
@@ -40,7 +41,9 @@ class _LazyGroup(click.Group):
         names = self.list_commands(ctx)
         if cmd_name in names:
             return _load(cmd_name)
-        if not ctx.resilient_parsing and (similar := difflib.get_close_matches(cmd_name, names, 1, 0.75)):
+        if ctx.resilient_parsing:
+            return None  # During shell completion, an unknown command is not an error.
+        if similar := difflib.get_close_matches(cmd_name, names, n=1, cutoff=0.75):
             ctx.fail(f"No such command {cmd_name!r}. Did you mean {similar[0]!r}?")
         return None
 
@@ -48,11 +51,14 @@ class _LazyGroup(click.Group):
         width = max(map(len, self.list_commands(ctx)))
         for title, names in _SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), _load(name).get_short_help_str(80)) for name in names])
+                rows = [(name.ljust(width), _load(name).get_short_help_str(limit=80)) for name in names]
+                formatter.write_dl(rows)
 
 
 def _load(name: str) -> click.Command:
-    command: click.Command = getattr(importlib.import_module(f"zmqraft.cli.{name}"), name)
+    """Import a command. Each one is defined in the module of the same name."""
+    module = importlib.import_module(f"zmqraft.cli.{name}")
+    command: click.Command = getattr(module, name)
     return command
 
 
@@ -70,7 +76,7 @@ def run_command(arguments: Sequence[str] | None) -> int:
     """Run a command and return its exit status. Errors are printed as one line on standard error."""
     stdout = sys.stdout
     try:
-        # The console runs its commands through ``obj``.
+        # ``zmqraft console`` gets this function as ``ctx.obj``, and calls it for each line of input.
         status = zmqraft_group.main(arguments, prog_name="zmqraft", standalone_mode=False, obj=run_command)
         if sys.stdout is not None:
             Output().flush()
@@ -78,7 +84,8 @@ def run_command(arguments: Sequence[str] | None) -> int:
     except click.Abort:
         return _STATUS_INTERRUPTED
     except (BrokenPipeError, SystemExit) as error:
-        # On a broken pipe, click replaces sys.stdout with a wrapper that hides further errors, and exits.
+        # On a broken pipe, click replaces sys.stdout with a wrapper that hides further errors, and raises
+        # SystemExit. So if sys.stdout is unchanged, the exit has another cause, and must propagate.
         if isinstance(error, SystemExit) and sys.stdout is stdout:
             raise
         _discard_output()
@@ -97,7 +104,8 @@ def run_command(arguments: Sequence[str] | None) -> int:
 
 
 def _fail(message: str, status: int, command: str = "zmqraft") -> int:
-    print_error(f"{command}: {' '.join(message.split())}")
+    one_line = " ".join(message.split())
+    print_error(f"{command}: {one_line}")
     return status
 
 

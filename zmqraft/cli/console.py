@@ -25,6 +25,7 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
 
     Commands can also be piped in. The exit status is then 1 if any of them fails.
     """
+    # `zmqraft.cli.commands.run_command` passes itself in the context.
     run_command: Callable[[Sequence[str]], int] = ctx.obj
 
     if sys.stdin is None:
@@ -54,7 +55,9 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
             has_failed = True
         except KeyboardInterrupt:
             continue
-    return int(has_failed and not is_terminal)
+    if has_failed and not is_terminal:
+        return 1
+    return 0
 
 
 def prompted_lines(names: Sequence[str], **settings: Any) -> Iterator[str]:
@@ -65,7 +68,8 @@ def prompted_lines(names: Sequence[str], **settings: Any) -> Iterator[str]:
         from prompt_toolkit.history import FileHistory
     except ModuleNotFoundError:
         raise click.ClickException("prompt_toolkit is not installed; run: pip install 'zmqraft[console]'") from None
-    directory = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "zmqraft"
+    state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+    directory = Path(state_home) / "zmqraft"
     directory.mkdir(parents=True, exist_ok=True)
     history = FileHistory(str(directory / "console_history"))
     session: PromptSession[str] = PromptSession(completer=WordCompleter([*names]), history=history, **settings)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import math
 import secrets
 import shutil
 import signal
@@ -49,12 +48,15 @@ _STEP_TIMEOUT_S = 60.0
 _REQUEST_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.05
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
+#: The maximum number of lines that are sent, but not yet committed.
 _IN_FLIGHT_MAX = 256
+#: The number of characters from the end of a peer's log that an error message quotes.
+_LOG_TAIL_LENGTH = 500
 #: The number of threads that generate load for the dashboard.
 _WRITERS = 16
-#: The pause of such a thread after each call, in seconds.
+#: Each of those threads pauses for this many seconds after each call.
 _WRITE_INTERVAL_S = 0.01
-#: For the dashboard, the duration of each phase in seconds: healthy, a peer down, and recovered.
+#: The dashboard demo repeats three phases of this many seconds: healthy, one peer down, and recovered.
 _PHASE_S = 20.0
 
 _Result = TypeVar("_Result")
@@ -80,6 +82,11 @@ def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
             raise click.UsageError("--dashboard cannot be combined with FILE or --json")
         with SignalGuard() as signals, _directory(keep) as directory:
             _show_dashboard(directory, signals)
+    else:
+        _run_file_demo(file, keep, as_json)
+
+
+def _run_file_demo(file: Path | None, keep: bool, as_json: bool) -> None:
     if file is None and not DEFAULT_FILE.is_file():
         raise click.ClickException(
             f"the default input {DEFAULT_FILE} does not exist; pass any text file: zmqraft demo FILE"
@@ -129,10 +136,13 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals:
             last_index = indexes[-1]
             for peer_id in _IDS:
                 cluster.wait_committed(peer_id, last_index)
-            signals.wait_for(
-                lambda: not thread.is_alive() or (received and received[-1].index >= last_index),
-                f"the subscriber did not receive entry {last_index}",
-            )
+
+            def is_subscriber_done() -> bool:
+                if not thread.is_alive():
+                    return True  # The subscriber has failed. The comparison below reports the missing lines.
+                return len(received) > 0 and received[-1].index >= last_index
+
+            signals.wait_for(is_subscriber_done, f"the subscriber did not receive entry {last_index}")
         reporter.message("stopping the peers to read their logs")
         cluster.stop()
     copies: dict[str, Iterable[LogEntry]] = {"subscriber": received}
@@ -157,25 +167,29 @@ def _append_with_failover(
     Returns the index of each line, and a JSON-serializable summary.
     """
 
-    def find_leader(killed: str = "") -> str:
+    def find_leader(excluded: str | None = None) -> str:
+        """Wait until the cluster has a leader other than ``excluded``, and return its ID."""
+
         def query() -> str | None:
             leader_id = client.request_config(timeout=_STEP_TIMEOUT_S).leader_id
-            return None if leader_id == killed else leader_id
+            return None if leader_id == excluded else leader_id
 
         return signals.wait_for(query, "no leader was elected")
 
     total = len(lines)
     half = total // 2
-    restart_count = max(total * 3 // 4, half + 1)
+    # The killed peer is restarted once this many lines are committed.
+    restart_at_line = max(total * 3 // 4, half + 1)
     reporter.message(f"{find_leader()} is the leader; replicating")
     ids = {url: peer_id for peer_id, url in cluster.urls.items()}
+    # The IDs of the killed leader and of its successor. Each is "" until it is known.
     killed = ""
     new_leader = ""
     indexes: list[int] = []
     commit_gap_max_s = 0.0
     start = time.monotonic()
     last_commit_at = start
-    # Limit the window for short files, or all lines might commit before the leader is killed.
+    # For a short file, send fewer lines at once. Otherwise, all lines might commit before the leader is killed.
     in_flight = max(min(_IN_FLIGHT_MAX, total // 8), 1)
     with client.request_updates(lines, in_flight, timeout=_STEP_TIMEOUT_S) as committed:
         for index in committed:
@@ -185,17 +199,19 @@ def _append_with_failover(
             previous_commit_at = last_commit_at
             last_commit_at = time.monotonic()
             # Use the client's cached leader, because a request would queue behind the pending updates.
-            leader = ids.get(client.leader_url or "", killed)
+            leader_url = client.leader_url
+            leader = None if leader_url is None else ids.get(leader_url)
             if len(indexes) == half:
                 killed = leader or find_leader()
                 cluster.kill(killed)
                 reporter.message(f"killed the leader, {killed}, with {half} lines committed")
-            elif killed and leader != killed and not new_leader:
+            is_awaiting_leader = len(indexes) > half and not new_leader
+            if is_awaiting_leader and leader is not None and leader != killed:
                 new_leader = leader
                 reporter.message(f"{new_leader} is the new leader")
-            if half < len(indexes) <= restart_count:
+            if half < len(indexes) <= restart_at_line:
                 commit_gap_max_s = max(commit_gap_max_s, last_commit_at - previous_commit_at)
-            if len(indexes) == restart_count:
+            if len(indexes) == restart_at_line:
                 reporter.message(f"longest gap between commits after the kill: {commit_gap_max_s:.3f} s")
                 cluster.launch(killed)
                 reporter.message(f"restarted {killed}")
@@ -204,7 +220,7 @@ def _append_with_failover(
     cluster.wait_ready(killed)
     return indexes, {
         "firstLeader": killed,
-        "secondLeader": new_leader or find_leader(killed),
+        "secondLeader": new_leader or find_leader(excluded=killed),
         "updatesPerSecond": round(rate, 1),
         "longestCommitGapSeconds": round(commit_gap_max_s, 3),
     }
@@ -212,7 +228,7 @@ def _append_with_failover(
 
 def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
     """Serve the dashboard of a busy cluster whose leader keeps failing, until a signal arrives."""
-    cluster = _DemoCluster(directory, signals, ("kv", "run"))
+    cluster = _DemoCluster(directory, signals, command=("kv", "run"))
     store = KeyValue()
     www = WebMonitorSettings(enable=True, host=_HOST, port=cluster.spare_port)
     # An observer serves the dashboard, so that it survives the failure of any peer.
@@ -225,10 +241,6 @@ def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
                 observer.apply(store.put, key, count)
                 time.sleep(_WRITE_INTERVAL_S)
 
-    def pause() -> None:
-        end = time.monotonic() + _PHASE_S
-        signals.wait_for(lambda: time.monotonic() >= end, "", math.inf)
-
     with (
         web_monitor(www, partial(source_of, observer)),
         cluster,
@@ -239,15 +251,15 @@ def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
             threading.Thread(target=write, args=(f"writer/{number}",), name="zmqraft-demo", daemon=True).start()
         click.echo(f"the dashboard is at {www.url}; press Ctrl-C to stop")
         while True:
-            pause()
+            signals.sleep(_PHASE_S)
             leader = signals.wait_for(lambda: client.request_config().leader_id, "no leader was elected")
             cluster.kill(leader)
             click.echo(f"killed the leader, {leader}")
-            pause()
+            signals.sleep(_PHASE_S)
             cluster.launch(leader)
             cluster.wait_ready(leader)
             click.echo(f"restarted {leader}")
-            pause()
+            signals.sleep(_PHASE_S)
 
 
 def _collect(subscriber: ZmqRaftSubscriber, received: list[LogEntry]) -> None:
@@ -265,7 +277,7 @@ def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes:
     """Describe the first update in ``entries`` that does not match ``lines`` and ``indexes``, or return None."""
     expected = list(zip(indexes, lines, strict=True))
     written = [(entry.index, entry.data) for entry in entries if entry.is_state]
-    for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), 1):
+    for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), start=1):
         if actual != wanted:
             wanted_index, wanted_line = wanted
             actual_index, actual_line = actual
@@ -289,6 +301,7 @@ class _DemoCluster:
         self._directory = directory
         self._signals = signals
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        # Each peer needs a port for requests and one for broadcasts. The spare port is for the dashboard.
         self.spare_port, *ports = _free_ports(2 * len(_IDS) + 1)
         self.urls = {peer_id: f"tcp://{_HOST}:{ports.pop()}" for peer_id in _IDS}
         peers = [{"id": name, "url": url, "pub": f"tcp://{_HOST}:{ports.pop()}"} for name, url in self.urls.items()]
@@ -325,7 +338,7 @@ class _DemoCluster:
     def wait_ready(self, peer_id: str) -> None:
         """Wait until a peer prints its URL."""
         output = self._file(peer_id, "out")
-        self._wait_for(peer_id, lambda: output.stat().st_size, "was not ready")
+        self._wait_for(peer_id, lambda: output.stat().st_size > 0, "was not ready")
 
     def wait_committed(self, peer_id: str, index: int) -> None:
         """Wait until a peer's commit index reaches ``index``."""
@@ -339,6 +352,8 @@ class _DemoCluster:
             self._wait_for(peer_id, has_committed, f"did not receive entry {index}")
 
     def _wait_for(self, peer_id: str, probe: Callable[[], object], failure: str) -> None:
+        """Wait until ``probe`` returns a truthy value, but fail at once if the peer exits."""
+
         def check() -> object:
             if self._processes[peer_id].poll() is not None:
                 raise self._exit_error(peer_id)
@@ -347,7 +362,9 @@ class _DemoCluster:
         self._signals.wait_for(check, f"peer {peer_id} {failure}")
 
     def _exit_error(self, peer_id: str) -> click.ClickException:
-        text = " ".join(self._file(peer_id, "err").read_text(errors="replace").split())[-500:]
+        log = self._file(peer_id, "err").read_text(errors="replace")
+        one_line = " ".join(log.split())
+        text = one_line[-_LOG_TAIL_LENGTH:]
         return click.ClickException(f"peer {peer_id} exited with status {self._processes[peer_id].returncode}: {text}")
 
     def kill(self, *peer_ids: str) -> None:
@@ -377,7 +394,8 @@ def _free_ports(count: int) -> list[int]:
     while len(ports) < count:
         port = secrets.choice(_PORTS)
         with socket.socket() as probe:
-            if probe.connect_ex((_HOST, port)) != 0:
+            is_listening = probe.connect_ex((_HOST, port)) == 0
+            if not is_listening:
                 ports.add(port)
     return list(ports)
 
@@ -385,8 +403,8 @@ def _free_ports(count: int) -> list[int]:
 class SignalGuard:
     """Defers SIGINT and SIGTERM to safe points. Use as a context manager in the main thread.
 
-    Code that waits must call `check` regularly. A KeyboardInterrupt would be simpler, but would leak a subprocess if
-    raised during the spawn.
+    Code that waits must call `check` regularly. A KeyboardInterrupt would be simpler, but it would leak a subprocess
+    if it were raised while that process is being started.
     """
 
     def __init__(self) -> None:
@@ -408,6 +426,13 @@ class SignalGuard:
             time.sleep(_POLL_INTERVAL_S)
         return result
 
+    def sleep(self, seconds: float) -> None:
+        """Sleep, but raise click.Abort if a signal arrives."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self.check()
+            time.sleep(_POLL_INTERVAL_S)
+
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         self._is_interrupted = True
 
@@ -427,7 +452,7 @@ class Reporter:
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
         self._quiet = quiet
-        self._steps_shown = 0
+        self._tenths_shown = 0
         columns = BarColumn(), MofNCompleteColumn(), TextColumn("lines"), TimeElapsedColumn()
         self._bar = Progress(TextColumn("replicating"), *columns, disable=quiet or not is_terminal())
         self._task = self._bar.add_task("replicating", total=None)
@@ -450,6 +475,9 @@ class Reporter:
         """Show how many lines are committed. May be called for every line."""
         if not self._bar.disable:
             self._bar.update(self._task, completed=done, total=total)
-        elif (steps := done * 10 // total) > self._steps_shown:
-            self._steps_shown = steps
+            return
+        # Without a progress bar, print a line after each tenth of the work.
+        tenths = done * 10 // total
+        if tenths > self._tenths_shown:
+            self._tenths_shown = tenths
             self.message(f"{done} of {total} lines are committed")

@@ -18,6 +18,7 @@ from zmqraft.protocol.keys import check_private
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 
+#: The exit status if the cluster cannot accept writes.
 _STATUS_UNAVAILABLE = 3
 #: Delay before the second probe, which confirms transient findings, in seconds.
 _RECHECK_DELAY_S = 2.0
@@ -48,16 +49,17 @@ def doctor(cluster: ClusterAddress, as_json: bool) -> int:
 
 
 def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
+    """Probe the cluster, and return a summary and the findings."""
     if address.keys is not None:
         try:
             check_private(Path(address.keys))
         except ConfigurationError:
             message = f"Other users can read {address.keys}, so clients and peers refuse to use it."
-            return "No peer was contacted.", [
-                Finding("exposed files", (), message, f"Run: chmod go-rwx {address.keys}")
-            ]
+            finding = Finding("exposed files", peers=(), message=message, remedy=f"Run: chmod go-rwx {address.keys}")
+            return "No peer was contacted.", [finding]
     cluster = address.probe()
     findings = run_checks(cluster)
+    # A transient finding may go away by itself, as during an election. Report it only if a second probe finds it too.
     if any(finding.transient for finding in findings):
         time.sleep(_RECHECK_DELAY_S)
         previous = findings
@@ -73,13 +75,14 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
 
 
 def _refine(finding: Finding, address: ClusterAddress) -> Finding:
-    """Say why a peer has stopped, if its data directory is on this host and shows the cause."""
+    """Replace the finding "not running" with "disk full" if the peer's data is on a full disk of this host."""
     if finding.kind == "not running" and address.config is not None:
         (peer_id,) = finding.peers
         path, namespace = address.config
         with contextlib.suppress(ZmqRaftError, OSError):
             directory = load_settings(path, namespace=namespace, id=peer_id).data.directory
-            if (shortage := DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()) is not None:
+            shortage = DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()
+            if shortage is not None:
                 message = f"{peer_id} is not running, and its disk is nearly full: {shortage}."
                 remedy = "Free up disk space. zmqraft run then resumes automatically."
                 return Finding("disk full", finding.peers, message, remedy)

@@ -1,4 +1,8 @@
-"""``zmqraft history``: print who changed what, and when."""
+"""``zmqraft history``: print who changed what, and when.
+
+The command replays the retained log entries, and compares each record before and after a write. See
+`zmqraft.cli.state` for the terms *space*, *record* and *place*.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import functools
 import json
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -17,6 +21,14 @@ from zmqraft.cli.state import INTERNAL, describe, has_path, locate, render_value
 from zmqraft.replicated.store.records import EMPTY, Space, Write, apply_writes, within
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
+
+
+class _Change(NamedTuple):
+    place: dict[str, Any]
+    #: None if the record was created.
+    old_record: bytes | None
+    #: None if the record was deleted.
+    new_record: bytes | None
 
 
 def _parse_time(ctx: click.Context, param: click.Parameter, text: str | None) -> datetime | None:
@@ -57,24 +69,32 @@ def history(
     is_empty = True
     has_filter = path is not None or key is not None
     with open_history(cluster, backup) as steps:
+        # The first step only holds the state at which the retained history starts.
         base = next(steps).after
         after = base
+        # Whether the path has existed at any time. If not, the user has probably mistyped it.
         is_known = path is None or has_path(base, path)
-        if base.revision and (since is None or since <= _time(base.time_us)):
+        is_truncated = base.revision != 0
+        if is_truncated and (since is None or since <= _time(base.time_us)):
             notice(f"the retained history starts after revision {base.revision}, at {_format(_time(base.time_us))}")
         for before, transactions, after in steps:
             time = _time(after.time_us)
             is_known = is_known or has_path(after, path or "")
             is_late = until is not None and time >= until
+            # After --until, keep reading only to find out whether the path exists later.
             if is_late and is_known:
                 break
-            if is_late or (since is not None and time < since):
+            is_early = since is not None and time < since
+            if is_early or is_late:
                 continue
             spaces = before.spaces.copy()
             for revision, caller, name, writes in transactions:
                 changes = [*_changes(spaces, writes, path, key)]
-                # Without a filter, also list the commands that only set timers, and the jumps of the revision.
-                if changes or (revision and not has_filter and not name.startswith("_")):
+                # The library's bookkeeping has the revision 0, and the names of its own objects start with "_".
+                is_internal = revision == 0 or name.startswith("_")
+                # Without a filter, also list transactions that change no data: commands that only set timers, and
+                # the jump of the revision after a restore or a recovery.
+                if changes or not (has_filter or is_internal):
                     fields = {"revision": revision, "time": _format(time), "caller": caller or None, "command": name}
                     is_empty = False
                     if as_json:
@@ -98,17 +118,17 @@ def _format(time: datetime) -> str:
 def _changes(
     spaces: dict[str, Space], writes: Iterable[Write], path: str | None, key: str | None
 ) -> Iterator[dict[str, Any]]:
-    """Apply writes to ``spaces``, and yield the JSON of the selected ones."""
-    # Only its parent says whether a space is a table. These writes may drop the parent first, so keep the old state.
+    """Apply writes to ``spaces``, and yield the JSON fields of the changes that match ``path`` and ``key``."""
+    # `locate` needs the parent of a space to tell whether that space is a table. The writes may drop the parent before
+    # the space, so dropped records are located in the initial state.
     initial = spaces.copy()
-    # Each change is (place, old record, new record).
-    changes: dict[object, tuple[dict[str, Any], bytes | None, bytes | None]] = {}
+    changes: dict[object, _Change] = {}
     for write in writes:
         name, record_key, data = write
         if name.startswith("#"):
-            continue
+            continue  # One of the library's own spaces.
         old = spaces.get(name, EMPTY)
-        apply_writes(spaces, [write], 0)
+        apply_writes(spaces, [write], revision=0)
         new = spaces.get(name, EMPTY)
         # Dropping a space deletes all of its records.
         is_drop = record_key is None
@@ -117,16 +137,19 @@ def _changes(
             place = locate(initial if is_drop else spaces, name, each)
             if not _is_selected(place, path, key):
                 continue
-            # The splices of a record are one change. Otherwise, each few bytes would cost two copies of it.
-            slot = (name, each) if isinstance(data, tuple) else len(changes)
-            if slot in changes:
-                _, old_record, _ = changes[slot]
-            else:
-                old_record = old.get(each)
-            changes[slot] = (place, old_record, new.get(each))
-    for place, *records in changes.values():
-        fields = zip(("old", "new"), records, strict=True)
-        yield place | {field: render_value(record) for field, record in fields if record is not None}
+            # A splice, which is a tuple, replaces a few bytes of a large record. All splices of a record share one
+            # slot, so that the record is not printed twice for each splice. Any other write gets a new slot.
+            is_splice = isinstance(data, tuple)
+            slot = (name, each) if is_splice else len(changes)
+            old_record = changes[slot].old_record if slot in changes else old.get(each)
+            changes[slot] = _Change(place, old_record, new.get(each))
+    for change in changes.values():
+        fields = dict(change.place)
+        if change.old_record is not None:
+            fields["old"] = render_value(change.old_record)
+        if change.new_record is not None:
+            fields["new"] = render_value(change.new_record)
+        yield fields
 
 
 def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bool:
@@ -135,12 +158,14 @@ def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bo
             return False
     elif not within(place["path"], path):
         return False
-    return key is None or ("key" in place and place["key"] in _readings(key))
+    if key is None:
+        return True
+    return "key" in place and place["key"] in _key_candidates(key)
 
 
 @functools.cache
-def _readings(key: str) -> tuple[Any, ...]:
-    """Return what ``--key`` may stand for: a string, or the value that it is the JSON of."""
+def _key_candidates(key: str) -> tuple[Any, ...]:
+    """Return the keys that ``--key`` matches: the text itself and, if the text is valid JSON, its decoded value."""
     try:
         return key, json.loads(key)
     except ValueError:

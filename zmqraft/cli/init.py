@@ -33,7 +33,7 @@ _SPARES = """\
   spares:
 {}
 """
-#: An ID is also the name of a key file and of a data directory.
+#: The valid IDs. They are restricted because an ID is also the name of a key file and of a data directory.
 _ID = re.compile(r"\w[\w.-]*")
 
 
@@ -71,28 +71,33 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
         raise ConfigurationError(f"{config} already exists; choose another directory")
     lines = []
     for name, url in peers:
-        public_key = create_key(keys / name, "peer")
+        public_key = create_key(keys / name, role="peer")
         # A JSON string is valid YAML.
-        lines.append(f"    - {{id: {json.dumps(name)}, url: {json.dumps(with_key(url, public_key))}}}")
+        quoted_id = json.dumps(name)
+        quoted_url = json.dumps(with_key(url, public_key))
+        lines.append(f"    - {{id: {quoted_id}, url: {quoted_url}}}")
     listed = "\n".join(lines[: len(addresses)])
     spare_section = ""
     if spares:
         spare_section = _SPARES.format("\n".join(lines[len(addresses) :]))
-    create_key(keys / CLIENT_KEY, CLIENT_KEY)
-    data = json.dumps(str((data_dir or directory / "data").resolve()))
+    # The key file "admin" is named after its role.
+    create_key(keys / CLIENT_KEY, role=CLIENT_KEY)
+    data_path = data_dir or directory / "data"
+    data = json.dumps(str(data_path.resolve()))
     create_file(config, _TEMPLATE.format(peers=listed, spares=spare_section, data=data), 0o644)
     first = ids[0]
     notice(
         f"created {config} and {keys}.\n"
         f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / first}.\n"
-        # Without objects, `run` creates a plain log, on which an application's peer would then refuse to start.
+        # The example has --object, because `run` would otherwise create a plain log. An application's peer would then
+        # refuse to start on that log.
         f"Start each peer with its ID. In an application: Peer.from_config({str(config)!r}, objects, id={first!r})\n"
         f"Or standalone: zmqraft run -c {config} --object MODULE:CLASS {first}"
     )
 
 
 def _parse_peer(position: int, text: str) -> tuple[str, str]:
-    """Return the ID and the URL of ``[ID=]HOST:PORT``."""
+    """Return the ID and the URL of ``[ID=]HOST:PORT``. The default ID is a to z by position, and then p27, p28, ..."""
     name, separator, address = text.partition("=")
     if not separator:
         if position < len(string.ascii_lowercase):

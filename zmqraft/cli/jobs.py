@@ -17,19 +17,21 @@ from zmqraft.replicated import Client, JobQueue
 from zmqraft.replicated.node.jobs import STATES, list_jobs, queue_paths
 from zmqraft.replicated.store.timers import set_back_us
 
-#: The number of concurrent calls, which share their entries in the log.
+#: The number of jobs to change concurrently. This is faster, because concurrent calls share log entries.
 _CONCURRENCY: Final = 32
-#: The characters of a payload that are printed without ``--json``.
+#: The maximum number of characters of a payload that are printed without ``--json``.
 _PAYLOAD_LENGTH: Final = 200
 
-_force_option = click.option("--force", is_flag=True, help="Also running jobs. Their workers are not interrupted.")
+_force_option = click.option("--force", is_flag=True, help="Include running jobs. Their workers are not interrupted.")
 _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 def _selection(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options and arguments that select jobs to a command."""
     states = click.option("--state", "states", type=click.Choice(STATES), multiple=True, help="Only in this state.")
     queue = click.option("--queue", metavar="PATH", help="Only in this queue, such as Shop.emails.")
-    return queue(states(click.argument("ids", metavar="[ID]...", type=int, nargs=-1)(command)))
+    ids = click.argument("ids", metavar="[ID]...", type=int, nargs=-1)
+    return queue(states(ids(command)))
 
 
 @click.group(cls=OrderedGroup)
@@ -71,6 +73,7 @@ def retry(cluster: ClusterAddress, **options: Any) -> None:
     def change(queue: Client, job_id: int, lease: int | None) -> bool:
         was_running = False
         if lease is not None:
+            # End the running attempt with an error, in place of the worker that holds the lease.
             was_running = queue.apply(JobQueue.done, lease, job_id, "an admin has ended the attempt")
         is_queued = queue.apply(JobQueue.retry, job_id)
         return is_queued or was_running
@@ -90,6 +93,7 @@ def cancel(cluster: ClusterAddress, **options: Any) -> None:
     """
 
     def change(queue: Client, job_id: int, lease: int | None) -> bool:
+        # Ending a running attempt without an error deletes the job.
         if lease is not None and queue.apply(JobQueue.done, lease, job_id):
             return True
         return queue.apply(JobQueue.cancel, job_id)
@@ -102,8 +106,9 @@ def _select(
 ) -> Iterator[dict[str, Any]]:
     """Yield the JSON fields of the matching jobs."""
     with open_history(cluster, backup) as steps:
-        store = state_before(steps, None)
+        store = state_before(steps, revision=None)  # The latest state.
         paths = queue_paths(store)
+        # The stored times of jobs include the amount by which ``zmqraft timers reset-time`` has set the clock back.
         offset_us = set_back_us(store.spaces)
         wanted = {*ids}
         found = set()
@@ -112,10 +117,12 @@ def _select(
         selected_paths = paths if queue is None else [queue]
         for path in selected_paths:
             for job_id, job, payload, traceback in list_jobs(store, path):
-                if (not wanted or job_id in wanted) and (not states or job.state in states):
+                matches_id = not wanted or job_id in wanted
+                matches_state = not states or job.state in states
+                if matches_id and matches_state:
                     found.add(job_id)
                     yield {
-                        # As a number, it could exceed the precision of jq and JavaScript.
+                        # The id is a string, because a number could exceed the precision of jq and JavaScript.
                         "id": str(job_id),
                         "queue": path,
                         "state": job.state,
@@ -130,13 +137,18 @@ def _select(
                         "error": job.error,
                         "traceback": traceback,
                     }
-    if unknown := ", ".join(map(str, sorted(wanted - found))):
+    if missing := wanted - found:
+        unknown = ", ".join(map(str, sorted(missing)))
         raise click.ClickException(f"no matching job has the id {unknown}; see zmqraft jobs list")
 
 
 def _describe(job: dict[str, Any]) -> str:
-    times = {"delayed": "until {ready}", "running": "since {started} on {worker}"}
-    state = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}"
+    if job["state"] == "delayed":
+        state = f"delayed until {job['ready']}"
+    elif job["state"] == "running":
+        state = f"running since {job['started']} on {job['worker']}"
+    else:
+        state = f"{job['state']} since {job['ready']}"
     payload = to_json(job["payload"])
     if len(payload) > _PAYLOAD_LENGTH:
         payload = payload[:_PAYLOAD_LENGTH] + "..."
@@ -154,12 +166,17 @@ def _change(
     yes: bool,
     **selection: Any,
 ) -> None:
-    """Call ``change`` for each selected job, with a client of its queue, its id, and its lease if it is running."""
-    if not selection["ids"] and not selection["states"]:
+    """Call ``change`` for each selected job, and report the results with the word ``outcome``, such as "cancelled".
+
+    ``change`` receives a client of the job's queue, the job's id, and the job's lease, which is None unless the job is
+    running. It returns whether it has changed the job.
+    """
+    ids = set(selection["ids"])
+    if not ids and not selection["states"]:
         raise click.UsageError("pass the ids of jobs, or --state")
-    selected = [*_select(cluster, None, **selection)]
+    selected = list(_select(cluster, backup=None, **selection))
     queues = ", ".join(sorted({job["queue"] for job in selected}))
-    if selection["ids"] and len(selected) > len({*selection["ids"]}):
+    if ids and len(selected) > len(ids):
         raise click.ClickException(f"several queues have a job with the same id; pass --queue with one of {queues}")
     running = [job for job in selected if job["state"] == "running"]
     if running and not force:
@@ -167,13 +184,20 @@ def _change(
             f"nothing was changed, because job {running[0]['id']} is running on {running[0]['worker']}. If it is "
             "stuck, pass --force, and then restart that worker. A retry may hang the next worker, too"
         )
-    if selected and not selection["ids"] and not yes:
+    needs_confirmation = not ids and not yes
+    if selected and needs_confirmation:
         click.confirm(f"{len(selected):,} job(s) of {queues} will be {outcome}. Continue?", abort=True)
-        # Someone may have retried a job while the prompt was open.
+        # Someone may have retried a job while the prompt was open. Change only the confirmed jobs that still match.
         confirmed = {(job["queue"], job["id"]) for job in selected}
-        selected = [job for job in _select(cluster, None, **selection) if (job["queue"], job["id"]) in confirmed]
+        current = _select(cluster, backup=None, **selection)
+        selected = [job for job in current if (job["queue"], job["id"]) in confirmed]
     with CliClient.connect(cluster) as client, ThreadPoolExecutor(_CONCURRENCY) as pool:
-        results = pool.map(lambda job: change(client.at(job["queue"]), int(job["id"]), job["lease"]), selected)
+
+        def change_job(job: dict[str, Any]) -> bool:
+            queue = client.at(job["queue"])
+            return change(queue, int(job["id"]), job["lease"])
+
+        results = pool.map(change_job, selected)
         missed = [job for job, is_changed in zip(selected, results, strict=True) if not is_changed]
     Output().line(f"{len(selected) - len(missed):,} job(s) {outcome}")
     for job in running:

@@ -65,7 +65,7 @@ def create_key(path: Path, role: str) -> str:
             inherit_owner(str(authorized))
         with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
             file.seek(0)
-            # Some editors omit the final newline.
+            # Start on a new line, because some editors omit the final newline.
             if not file.read().endswith("\n"):
                 file.write("\n")
             file.write(f"{role} {public} {path.name}\n")
@@ -73,9 +73,10 @@ def create_key(path: Path, role: str) -> str:
 
 
 def create_directory(path: Path, mode: int) -> None:
-    """Create a directory and its parents, unless it exists. A strict umask does not lock the service out."""
+    """Create a directory and its parents, unless it exists. The umask is ignored."""
     if not path.is_dir():
         create_directory(path.parent, 0o755)
+        # A strict umask could lock out a peer that runs as another user.
         umask = os.umask(0)
         try:
             path.mkdir(mode, exist_ok=True)
@@ -92,5 +93,6 @@ def create_file(path: Path, content: str, mode: int) -> None:
         raise ConfigurationError(f"{path} already exists; choose another name") from None
     with open(descriptor, "w", encoding="utf-8") as file:
         if hasattr(os, "fchmod"):  # missing on Windows
+            # The umask may have removed permissions from ``mode``.
             os.fchmod(descriptor, mode)
         file.write(content)

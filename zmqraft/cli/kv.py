@@ -19,9 +19,11 @@ from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 from zmqraft.server.config.settings import Settings
 
+#: The exit status if a key does not exist, or does not have the expected revision.
 _STATUS_NO_MATCH = 1
 #: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
 _PAGE_LENGTH = 100
+#: The number of keys that ``delete --prefix`` deletes per transaction.
 _DELETE_COUNT = 1000
 
 _object_option = click.option(
@@ -105,7 +107,7 @@ def put(
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with _client(cluster, path, idempotency_key) as client:
         new_revision = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
-    if not new_revision:
+    if not new_revision:  # 0 means that the key does not have the expected revision.
         return _STATUS_NO_MATCH
     Output().line(str(new_revision))
     return 0
@@ -152,13 +154,14 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
     """
     output = Output()
     limit = _PAGE_LENGTH
+    # The key at which the next page starts. `KeyValue.scan` returns None after the last page.
     start: str | None = ""
     with _client(cluster, path) as client:
         while start is not None:
             try:
                 items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=limit)
             except (CommandError, ValueError):
-                # The page may be too large for one result.
+                # The page may be too large for one result, so retry with fewer keys.
                 limit //= 4
                 if limit == 0:
                     raise
@@ -184,8 +187,9 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
     """
     output = Output()
     with _client(cluster, path) as client:
-        client.query(KeyValue.get, "")  # unlike the watch, this times out if the cluster is unreachable
-        for number, change in enumerate(KeyValue.watch(client, prefix), 1):
+        # A watch waits forever for an unreachable cluster. So first make a query, which times out.
+        client.query(KeyValue.get, "")
+        for number, change in enumerate(KeyValue.watch(client, prefix), start=1):
             value = None if change.value is None else _as_bytes(change.value)
             if as_json:
                 record = {"key": change.key, "revision": change.mod_revision}
@@ -204,7 +208,8 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
 class CliClient(Client):
     """A client that calls a built-in class, such as `KeyValue`, whatever the version of the stored object.
 
-    The application may have subclassed it or nested it in its own object, whose version the CLI cannot know.
+    A normal client states the version of its code in each call. The CLI cannot know the right version, because the
+    application may have subclassed the built-in class, or nested it in its own object. So it sends `CLI_VERSION`.
     """
 
     @classmethod
@@ -213,7 +218,7 @@ class CliClient(Client):
         return cls(cluster.urls, timeout=cluster.timeout, **cluster.credentials)
 
     def at(self, path: str) -> CliClient:
-        """Return a handle that calls the object with a path."""
+        """Return a client that calls the object at ``path``, such as ``Shop.prices``."""
         return self._with_object(path)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
@@ -234,7 +239,7 @@ def _client(cluster: ClusterAddress, path: str, idempotency_key: str | None = No
             advice = "to make retries safe, pass --idempotency-key"
         raise RequestTimeoutError(f"the write may still take effect; {advice}") from error
     except ZmqRaftError:
-        raise
+        raise  # Some of these are also ValueErrors. `run_command` reports them.
     except ValueError as error:
         raise click.ClickException(str(error)) from error
 

@@ -36,13 +36,16 @@ def list_locks(cluster: ClusterAddress, name: str | None, as_json: bool) -> None
     Waiters are listed in the order in which they will get the lock.
     """
     with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
-        rows = [_row(request) for each in client.locks(name).values() for request in (each.holder, *each.waiters)]
+        rows = []
+        for lock in client.locks(name).values():
+            rows += [_row(request) for request in (lock.holder, *lock.waiters)]
     output = Output()
     if as_json:
         for row in rows:
             output.json(dict(zip(_COLUMNS, row, strict=True)))
     elif rows:
-        output.table([column.upper() for column in _COLUMNS], [[str(cell) or "-" for cell in row] for row in rows])
+        headers = [column.upper() for column in _COLUMNS]
+        output.table(headers, [_cells(row) for row in rows])
 
 
 @locks.command("break")
@@ -66,7 +69,12 @@ def break_lock(cluster: ClusterAddress, name: str, force: bool) -> None:
     Output().line(f"broke the lock of {holder.label} (token {holder.token}); {outcome}")
 
 
+def _cells(row: tuple[str | float, ...]) -> list[str]:
+    return [str(value) or "-" for value in row]
+
+
 def _row(request: LockRequest) -> tuple[str | float, ...]:
+    """Return the values of `_COLUMNS` for the holder of a lock, or for a waiter."""
     if request.is_broken:
         state = "broken"
     elif request.is_held:

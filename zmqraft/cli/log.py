@@ -19,6 +19,7 @@ from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.request_id import new_request_id
 
+#: The maximum number of submitted entries whose results have not been printed yet.
 _IN_FLIGHT_MAX = 256
 
 
@@ -57,9 +58,11 @@ def append(cluster: ClusterAddress, data: str | None, chomp: bool, request_id: b
 def _read_stdin(chomp: bool) -> Iterator[bytes]:
     if sys.stdin is None:
         raise click.ClickException("standard input is closed; pass DATA instead")
-    # At exit, the reader thread may still hold the lock of its file object. So it does not use sys.stdin, and never
-    # closes the object, which would wait for that lock.
-    for number, line in enumerate(open(sys.stdin.fileno(), "rb", closefd=False), 1):  # noqa: SIM115
+    # This generator runs in a daemon thread, which may be blocked in a read at exit, holding the lock of its file
+    # object. Closing that object would wait for the lock. So use a separate object instead of sys.stdin, which Python
+    # closes at exit, and never close it.
+    stdin = open(sys.stdin.fileno(), "rb", closefd=False)  # noqa: SIM115
+    for number, line in enumerate(stdin, start=1):
         data = line.removesuffix(b"\n") if chomp else line
         if not data:
             raise click.ClickException(f"line {number} is empty; remove the line, or omit --chomp")
@@ -71,7 +74,7 @@ def _append(
 ) -> Iterator[tuple[bytes, int]]:
     """Append the lines, and yield the request ID and index of each, in order.
 
-    A separate thread submits them, so that a result is never delayed by the next line, which may never arrive.
+    A separate thread reads and submits the lines, so that waiting for the next line never delays a result.
     """
     # An exception means that the submitter thread failed. None marks the end of the input.
     pending: queue.Queue[tuple[bytes, Future[int]] | Exception | None] = queue.Queue(_IN_FLIGHT_MAX)
@@ -80,7 +83,8 @@ def _append(
         try:
             for data in lines:
                 used_id = request_id or new_request_id()
-                pending.put((used_id, client.submit_update(data, request_id=used_id, timeout=timeout)))
+                future = client.submit_update(data, request_id=used_id, timeout=timeout)
+                pending.put((used_id, future))
         except Exception as error:
             pending.put(error)
         else:
@@ -123,16 +127,17 @@ def read(
         raise click.UsageError("--json and --raw cannot be combined")
     output = Output()
     with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, last_term=last_term, **cluster.credentials) as entries:
-        # This fails if the cluster is unreachable at the start. With --follow, later outages only cause a delay.
+        # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
         last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
         last_index = math.inf if follow else last_applied
         if last_term is not None and not _may_contain(entries, first - 1, last_term, last_applied, cluster.timeout):
-            # The log lacks the entry before --from. Read on, so that the subscriber raises its error.
+            # The log lacks the entry that --last-term describes. The subscriber raises the error for that, but only
+            # when it is read. So enter the loop below, even though there is no entry to print.
             last_index = max(last_index, first)
         if count is not None:
             last_index = min(last_index, first - 1 + count)
         while entries.last_index < last_index:
-            item = entries.get(None if follow else cluster.timeout)
+            item = entries.get(timeout=None if follow else cluster.timeout)
             if isinstance(item, SnapshotChunk):
                 _print_chunk(output, item, as_json)
             elif item.is_state or all_types:
@@ -152,9 +157,13 @@ def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> N
 
 
 def _may_contain(client: ZmqRaftClient, index: int, term: int, last_applied: int, timeout: float) -> bool:
-    """Return False if the log lacks an entry, and has no later one whose delivery would reveal that."""
-    if index == 0 or index != last_applied:
-        return index <= last_applied
+    """Return whether the log may have an entry with this index and term. False means that it certainly has none."""
+    if index > last_applied:
+        return False
+    # The index 0 stands for the start of the log. And if later entries exist, the subscriber reads them anyway, and
+    # checks the term by itself.
+    if index == 0 or index < last_applied:
+        return True
     with client.request_entries(index - 1, count=1, timeout=timeout) as items:
         return all(item.term == term for item in islice(items, 1))
 
@@ -162,7 +171,7 @@ def _may_contain(client: ZmqRaftClient, index: int, term: int, last_applied: int
 def _print_chunk(output: Output, chunk: SnapshotChunk, as_json: bool) -> None:
     if as_json:
         record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
-        # A chunk may end in the middle of a character.
+        # Always use base64, because a chunk of text may end in the middle of a character.
         output.json({"snapshot": record, **encode_data(chunk.data, "base64")})
     elif chunk.offset == 0:
         notice(f"entries up to {chunk.index} were compacted; use --json to print the snapshot ({chunk.size} bytes)")

@@ -85,6 +85,7 @@ class ClusterAddress:
     config: tuple[str, str] | None = None
     #: The peers listed in the configuration file.
     configured_peers: tuple[PeerAddress, ...] = ()
+    #: The peers that the configuration file lists under ``spares``. They join with ``zmqraft member add``.
     spares: tuple[PeerAddress, ...] = ()
 
     def with_spares(self, ids: Collection[str]) -> ClusterAddress:
@@ -107,15 +108,25 @@ class ClusterAddress:
         query = functools.partial(query_peer, timeout=self.timeout, fail_fast=True, **self.credentials)
         cluster = probe_cluster(self.urls, self.configured_urls, query)
         configured = self.with_spares(cluster.members).configured_urls
-        # Members may keep their unencrypted URLs until all clients have keys.
+        # While encryption is being enabled, a member may keep its unencrypted URL, which the file lists as ``plain``.
+        # If a member does, count that URL as the configured one, so that the doctor reports no difference.
         plain = {peer.id: with_key(peer.plain, NO_KEY) for peer in self.configured_peers if peer.plain is not None}
-        configured |= dict(plain.items() & cluster.members.items())
-        option = f"-u {shlex.quote(self.urls[0])}" if self.config is None else f"-c {shlex.quote(self.config[0])}"
+        plain_in_use = plain.items() & cluster.members.items()
+        configured |= dict(plain_in_use)
+        if self.config is None:
+            option = f"-u {shlex.quote(self.urls[0])}"
+        else:
+            path, _ = self.config
+            option = f"-c {shlex.quote(path)}"
         return replace(cluster, configured=configured, option=option)
 
     def credentials_hint(self, problem: str | None) -> str | None:
-        """Return a hint if ``problem`` may be due to missing credentials, since peers ignore a wrong secret."""
-        if self.secret or self.keys or not isinstance(problem, Problem) or problem.failure is not Failure.NO_RESPONSE:
+        """Return a hint if ``problem`` may be due to missing credentials, and None otherwise."""
+        if self.secret or self.keys:
+            return None
+        # A peer ignores requests with a wrong secret, so the only symptom is a connection without responses.
+        is_silent = isinstance(problem, Problem) and problem.failure is Failure.NO_RESPONSE
+        if not is_silent:
             return None
         return (
             "No secret or keys were given. If the cluster has them, pass -c FILE, --secret or --keys, or set "
@@ -161,12 +172,15 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         timeout: float,
         **arguments: Any,
     ) -> Any:
-        if config is None and not urls and os.environ.get("ZMQRAFT_PEERS"):
+        is_unspecified = config is None and not urls
+        if is_unspecified and os.environ.get("ZMQRAFT_PEERS"):
             peers, file_secret, file_keys = env_for_clients()
             if keys == os.environ.get("ZMQRAFT_KEYS"):
-                keys = file_keys  # The variable may name a directory.
+                # The variable may name a directory, in which `env_for_clients` has found the key file.
+                keys = file_keys
         else:
-            if config is None and not urls and (found := find_config_file(Path())):
+            found = find_config_file(Path()) if is_unspecified else None
+            if found is not None:
                 config = str(_check_owner(found))
             if config is None:
                 peers = ()
@@ -174,8 +188,14 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 file_keys = None
             else:
                 peers, file_secret, file_keys = load_for_clients(config, namespace=namespace)
+        if urls:
+            seed_urls = tuple(map(_parse_url, urls))
+        elif peers:
+            seed_urls = tuple(peer.url for peer in peers)
+        else:
+            seed_urls = (_URL_DEFAULT,)
         cluster = ClusterAddress(
-            urls=tuple(map(_parse_url, urls)) or tuple(peer.url for peer in peers) or (_URL_DEFAULT,),
+            urls=seed_urls,
             secret=file_secret if secret is None else os.fsencode(secret),
             timeout=timeout,
             keys=file_keys if keys is None else keys,
@@ -194,9 +214,11 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def _explain_timeout(cluster: ClusterAddress, error: RequestTimeoutError) -> str:
     """Return the message for a timeout: its likely cause, the request, and the next step."""
     if error.problem is None:
-        reason = f"no response from {', '.join(split_key(url)[0] for url in cluster.urls)} within"
+        addresses = ", ".join(split_key(url)[0] for url in cluster.urls)
+        reason = f"no response from {addresses} within"
     else:
         reason = f"{error.problem}. Timed out after"
+    # The error ends with its problem in parentheses, which `reason` already has.
     message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
     hint = cluster.credentials_hint(error.problem) or "For a diagnosis, run zmqraft doctor with the same options"
     return f"{reason} {cluster.timeout:g} s: {message}. {hint}"
@@ -215,7 +237,9 @@ def peer_options(
     """Add the options that select a peer in a configuration file, and pass its `Settings` as the first argument.
 
     Also configures logging, and consumes the command's ``pub`` and ``www`` options, which override the file.
-    ``check_id`` gets the ID and the listed peers before that peer's key is read, which may be on another host.
+
+    ``check_id`` receives the selected ID and the listed peers, and may raise an error. It runs before the settings are
+    loaded, because loading would fail with a less helpful error if that peer's key file is on another host.
     """
 
     @_config_option
@@ -270,11 +294,15 @@ def find_config_file(directory: Path) -> Path | None:
     found = [directory / name for name in _CONFIG_FILE_NAMES if (directory / name).is_file()]
     if len(found) > 1:
         raise ConfigurationError(f"several configuration files: choose one with -c ({', '.join(map(str, found))})")
-    return next((path for path in (*found, directory / INIT_FILE_NAME) if path.is_file()), None)
+    if found:
+        return found[0]
+    fallback = directory / INIT_FILE_NAME
+    return fallback if fallback.is_file() else None
 
 
 def _check_owner(path: Path) -> Path:
-    """Reject a default file that another user owns, because it could send the secret to that user's host."""
-    if hasattr(os, "geteuid") and path.stat().st_uid not in (0, os.geteuid()):
+    """Reject a default file that another user owns, because the file could send the secret to that user's host."""
+    root_uid = 0
+    if hasattr(os, "geteuid") and path.stat().st_uid not in (root_uid, os.geteuid()):
         raise ConfigurationError(f"{path} belongs to another user; to use it anyway, pass it with -c")
     return path

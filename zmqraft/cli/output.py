@@ -1,7 +1,7 @@
 """Command output: lines, tables, JSON or raw bytes on standard output, and notices and logs on standard error.
 
-Data may contain terminal escape sequences. So control characters are always escaped in text, and in raw bytes if they
-go to a terminal.
+Data may contain terminal escape sequences. So control characters in text are always escaped. In raw bytes, they are
+escaped only if the output is a terminal.
 """
 
 from __future__ import annotations
@@ -30,12 +30,15 @@ if TYPE_CHECKING:
 
 #: The standard attributes of a log record. Other attributes come from ``extra`` and become JSON fields.
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+#: The width of a table that is not printed to a terminal. It is so large that rows are not wrapped.
 _TABLE_WIDTH_MAX = 10_000
+#: The maximum nesting of lists and maps in `to_json_value`.
 _DEPTH_MAX = 100
 
 
 @contextlib.contextmanager
 def _writing() -> Iterator[None]:
+    """Convert write errors into ClickException, except for a broken pipe, on which the command exits silently."""
     try:
         yield
     except BrokenPipeError:
@@ -45,7 +48,7 @@ def _writing() -> Iterator[None]:
 
 
 class Output:
-    """Binary standard output. Flushed before each `notice` and at the end of the command.
+    """A writer for standard output. Its buffer is flushed before each `notice` and at the end of the command.
 
     Methods raise BrokenPipeError if the reader has exited, and ClickException for any other write error.
     """
@@ -93,7 +96,9 @@ class Output:
         for row in rows:
             table.add_row(*map(_literal, row))
         buffer = io.StringIO()
-        Console(file=buffer, force_terminal=styled, width=None if styled else _TABLE_WIDTH_MAX).print(table)
+        width = None if styled else _TABLE_WIDTH_MAX
+        console = Console(file=buffer, force_terminal=styled, width=width)
+        console.print(table)
         for line in buffer.getvalue().splitlines():
             self._write(line.rstrip().encode("utf-8", "backslashreplace") + b"\n")
 
@@ -112,7 +117,9 @@ def _literal(text: str) -> Text:
 
 def to_json(value: object) -> str:
     """Return one line of JSON, with readable non-ASCII text."""
-    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace").decode()
+    text = json.dumps(value, ensure_ascii=False)
+    # Escape lone surrogates, which UTF-8 cannot encode.
+    return text.encode(errors="backslashreplace").decode()
 
 
 def is_terminal() -> bool:
@@ -150,7 +157,8 @@ def describe_version() -> str:
 def encode_data(data: bytes, encoding: str = "text") -> dict[str, str]:
     """Return the JSON fields for ``data``.
 
-    Text omits the ``encoding`` field. Invalid UTF-8 falls back to base64.
+    ``encoding`` is "text", "hex" or "base64". The fields are ``data`` and, except for text, ``encoding``. If text is
+    not valid UTF-8, it is encoded as base64 instead.
     """
     if encoding == "text":
         try:
@@ -167,6 +175,7 @@ def _base64(data: bytes) -> str:
 def decode_msgpack(data: bytes) -> Any:
     """Decode a single MessagePack value and convert it for JSON. Raises ValueError if the data is anything else."""
     try:
+        # With timestamp=0, a timestamp is returned as a `msgpack.Timestamp`, without loss of precision.
         value = msgpack.unpackb(data, strict_map_key=False, timestamp=0)
     except (ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
         raise ValueError(f"not a single MessagePack value: {error}") from None
@@ -196,9 +205,9 @@ def to_json_value(value: object, depth: int = _DEPTH_MAX) -> Any:
     if isinstance(value, dict):
         if all(isinstance(key, str) for key in value):
             return {key: to_json_value(item, depth - 1) for key, item in value.items()}
-        return {
-            "$map": [[to_json_value(key, depth - 1), to_json_value(item, depth - 1)] for key, item in value.items()]
-        }
+        # JSON has only string keys, so any other map becomes a list of pairs.
+        pairs = [[to_json_value(key, depth - 1), to_json_value(item, depth - 1)] for key, item in value.items()]
+        return {"$map": pairs}
     raise ValueError(f"{type(value).__name__} is not JSON serializable")
 
 
@@ -225,6 +234,7 @@ def configure_logging(level: str = "warning", log_format: str = "text") -> None:
     handler = logging.StreamHandler(sys.stderr)
     text_formatter = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(JsonFormatter() if log_format == "json" else text_formatter)
-    # This also covers what the commands and state machines of an application log.
+    # Write all records from the logging thread, so that a blocked standard error cannot block the peer. The filter is
+    # on the handler, so it also covers the records of the application's commands and state machines.
     handler.addFilter(partial(LOG_QUEUE.defer, handler))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

@@ -24,6 +24,7 @@ from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.offline import check_restored_id, restore_offline
 
+#: The size in bytes of `Store.origin`, the random id that tells apart clusters that were created separately.
 _ORIGIN_SIZE = 8
 _CONNECT_TIMEOUT_S = 2.0
 
@@ -52,13 +53,17 @@ def restore(settings: Settings, file: str, before: int | None, is_copy: bool) ->
     store = Store({})
 
     def load() -> tuple[int, Iterable[bytes]]:
+        """Read the backup into ``store``. Return its term, and the parts of a snapshot of the restored state."""
         nonlocal store
         with open(file, "rb") as stream:
             if not is_copy:
                 _check_stopped(read_members(stream, file), settings)
             store = state_before(replay(stream, file), before)
+        # The client sessions and the members' records belong to the old cluster.
         spaces = {name: space for name, space in store.spaces.items() if name not in (SESSIONS, MEMBERS)}
-        # The new origin invalidates all positions in the old log. The old term makes the revisions jump.
+        # With a new origin, positions in the old log are no longer valid. The store keeps its old term, which is far
+        # below the new term, so the first leader skips the revisions that the old cluster may have used. See
+        # `zmqraft.replicated.store.gaps`.
         store = store._replace(spaces=spaces, origin=secrets.token_bytes(_ORIGIN_SIZE), entry_id=RESTORED, fragments=())
         return store.term, itertools.chain([SNAPSHOT_MAGIC], store.parts())
 
@@ -75,14 +80,17 @@ def restore(settings: Settings, file: str, before: int | None, is_copy: bool) ->
 def _check_stopped(members: Mapping[str, str], settings: Settings) -> None:
     """Raise ConfigurationError if the old cluster may still be running.
 
-    An open port is evidence enough. A request would miss a peer that is stalled or has other keys, and would send the
-    secret to an address that may have a new owner. A cluster id would miss an earlier restore of the same backup.
+    Any open port counts as a running peer, because the more precise tests are unsafe. A request would miss a peer that
+    is stalled or has other keys, and would send the secret to an address that may have a new owner. Comparing cluster
+    ids would miss a cluster that was restored from the same backup earlier.
     """
-    peers = [*members.items(), *((peer.id, peer.url) for peer in settings.known_peers)]
+    configured = [(peer.id, peer.url) for peer in settings.known_peers]
+    peers = [*members.items(), *configured]
     ids = {split_key(url)[0]: peer_id for peer_id, url in peers}
-    if running := listening([*ids]):
+    if running := listening(list(ids)):
+        addresses = ", ".join(f"{url} ({ids[url]})" for url in running)
         raise ConfigurationError(
-            f"a process is listening at {', '.join(f'{url} ({ids[url]})' for url in running)}, so the old cluster may "
+            f"a process is listening at {addresses}, so the old cluster may "
             "still accept writes that the restored one would lack. Stop ALL peers, move ALL of their data directories "
             "away, and retry. If you want a separate copy, as for staging, or if that process is no peer, pass --copy"
         )
@@ -94,10 +102,11 @@ def listening(urls: Sequence[str]) -> list[str]:
     def is_listening(url: str) -> bool:
         try:
             # The kernel accepts the connection even if the peer is busy.
-            socket.create_connection(host_and_port(url), _CONNECT_TIMEOUT_S).close()
+            socket.create_connection(host_and_port(url), timeout=_CONNECT_TIMEOUT_S).close()
         except (OSError, UnicodeError):
             return False
         return True
 
-    with ThreadPoolExecutor(len(urls) or 1) as executor:
-        return [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]
+    with ThreadPoolExecutor(max_workers=max(len(urls), 1)) as executor:
+        results = executor.map(is_listening, urls)
+        return [url for url, is_up in zip(urls, results, strict=True) if is_up]

@@ -73,6 +73,8 @@ def run(settings: Settings, class_names: tuple[str, ...], app_dir: str) -> int:
 def run_peer(settings: Settings, make_objects: Callable[[], Sequence[Replicated]] = tuple) -> int:
     """Run a peer with the replicated objects from ``make_objects``. Return 0 after a clean shutdown, and 1 otherwise.
 
+    By default, there are no objects, and the peer replicates a plain log.
+
     The peer restarts from its on-disk state in two cases: to repair a corrupt log entry, and when a full disk has free
     space again.
     """
@@ -88,6 +90,7 @@ def _notify_systemd(message: bytes) -> None:
     """Send a message to systemd if this process is a ``Type=notify`` service; see sd_notify(3)."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         if address.startswith("@"):
+            # In this variable, "@" stands for the null byte that starts the name of an abstract socket.
             address = "\0" + address[1:]
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
@@ -107,12 +110,14 @@ def _watchdog(get_peer: Callable[[], ZmqRaft | None]) -> Iterator[None]:
     if not timeout_us.isdecimal() or int(timeout_us) == 0:
         yield
         return
+    # sd_watchdog_enabled(3) recommends a keep-alive after half of the timeout.
+    interval_s = int(timeout_us) / 1e6 / 2
     stopped = threading.Event()
 
     def watch() -> None:
-        while not stopped.wait(int(timeout_us) / 2e6):
+        while not stopped.wait(interval_s):
             if (peer := get_peer()) is not None:
-                # This blocks while the peer hangs, so systemd restarts the service.
+                # If the peer hangs, this wait blocks and the keep-alives stop, so systemd restarts the service.
                 wait([peer.status()])
             _notify_systemd(b"WATCHDOG=1")
 
@@ -126,6 +131,8 @@ def _watchdog(get_peer: Callable[[], ZmqRaft | None]) -> Iterator[None]:
 
 
 def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
+    """Run the peer, restart it after the failures that a restart can fix, and return the exit status."""
+    # The indexes of the corrupt entries for which the peer has been restarted.
     repaired: set[int] = set()
     while True:
         try:
@@ -138,6 +145,7 @@ def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
             return 0
         if supervisor.is_stopping:
             return 1
+        corrupt_index = error.index if isinstance(error, CorruptionError) else None
         if is_disk_full(error):
             logger.error(
                 "%s: a disk is full or out of inodes (%s); restarting once space is available", settings.id, error
@@ -145,9 +153,9 @@ def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
             if not supervisor.wait_for_space():
                 return 0
             logger.warning("%s: disk space is available again; restarting", settings.id)
-        elif isinstance(error, CorruptionError) and error.index is not None and error.index not in repaired:
-            repaired.add(error.index)
-            logger.error("%s: entry %d of the log is corrupt; restarting to repair it", settings.id, error.index)
+        elif corrupt_index is not None and corrupt_index not in repaired:
+            repaired.add(corrupt_index)
+            logger.error("%s: entry %d of the log is corrupt; restarting to repair it", settings.id, corrupt_index)
         else:
             # The peer has logged the error. If a repaired entry is corrupt again, another restart would not help.
             return 1
@@ -158,6 +166,7 @@ class _Supervisor:
 
     def __init__(self, settings: Settings, make_objects: Callable[[], Sequence[Replicated]]) -> None:
         self.is_stopping = False
+        #: What the web monitor reports on. While no peer is running, it is a `PeerHealth` that reports "starting".
         self.source = PeerHealth()
         self.peer: ZmqRaft | None = None
         self._settings = settings
@@ -174,6 +183,7 @@ class _Supervisor:
 
     def run_once(self) -> BaseException | None:
         """Run the peer until it stops. Return its error if it failed after starting."""
+        # The object to start and close: the peer itself or, with replicated objects, the `Node` that contains the peer.
         owner: ZmqRaft | Node
         try:
             if objects := self._make_objects():
@@ -197,7 +207,7 @@ class _Supervisor:
                 self.peer = peer
                 if not self._announced:
                     self._announce(peer)
-                while not self.is_stopping and not peer.wait_closed(0):
+                while not self.is_stopping and not peer.wait_closed(timeout=0):
                     # A node can fail while its peer keeps running.
                     error = owner.error
                     if isinstance(error, PeerFailedError):
@@ -216,9 +226,12 @@ class _Supervisor:
         click.echo(peer.url)
         _notify_systemd(b"READY=1")
         self._announced = True
-        own = self._settings.own_address
-        if own not in self._settings.peers and peer.id not in peer.peers:
-            command = f"zmqraft member add -c FILE {shlex.quote(peer.url if own is None else peer.id)}"
+        own_address = self._settings.own_address
+        is_listed_as_member = own_address in self._settings.peers
+        if not is_listed_as_member and peer.id not in peer.peers:
+            # A peer that the file lists as a spare can be added by its ID. An unlisted peer needs its URL.
+            argument = peer.url if own_address is None else peer.id
+            command = f"zmqraft member add -c FILE {shlex.quote(argument)}"
             notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
 
     def wait_for_space(self) -> bool:
@@ -228,7 +241,7 @@ class _Supervisor:
         disks = [DiskSpace(OS_FILE_SYSTEM, directory) for directory in sorted(directories)]
         while not self.is_stopping:
             with contextlib.suppress(OSError):
-                # A peer that is still low on space must run, so that it can delete data.
+                # Any usable space is enough. A peer that is still low on space must run, so that it can delete data.
                 if all(disk.spare_size() for disk in disks):
                     return True
             self._wait()
@@ -237,7 +250,8 @@ class _Supervisor:
     def _wait(self) -> None:
         """Wait for a wakeup, with a timeout.
 
-        A signal that arrives just before the wait does not interrupt it, and its Python handler runs only afterwards.
+        The timeout is needed because a signal that arrives just before the wait does not interrupt it. The signal's
+        Python handler then runs only after the wait has ended.
         """
         with contextlib.suppress(queue.Empty):
             self._wake.get(timeout=_POLL_INTERVAL_S)

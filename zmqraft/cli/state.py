@@ -1,4 +1,12 @@
-"""``zmqraft state``: print the data of replicated objects, without their code."""
+"""``zmqraft state``: print the data of replicated objects, without their code.
+
+The state is a `Store`, which consists of named *spaces*. A space maps keys to *records*, which are encoded values. Each
+object has a space with a record for each attribute. If an attribute is a table, a queue or a nested object, its record
+is only a *marker*, and the contents are in another space, whose name is the attribute's path, such as ``Shop.prices``.
+
+A *place* identifies a record for the user. It is a dict with the ``path``, and for an item of a table or queue also the
+``key``.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +21,10 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, to_json
 from zmqraft.replicated.store import codec
 from zmqraft.replicated.store.keys import decode_key
-from zmqraft.replicated.store.records import EMPTY, MARKERS, QUEUE, TABLE, Space, Store
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import SCHEMAS
 
-#: The first characters of the library's own spaces, and of its own objects.
+#: The names of the library's own spaces start with "#", and the names of its own objects with "_".
 INTERNAL: Final = ("#", "_")
 
 
@@ -41,7 +49,7 @@ def state(cluster: ClusterAddress, path: str | None, backup: str | None, before:
         else:
             raise unknown_path(store, path)
         output = Output()
-        visited = set[str]()
+        visited: set[str] = set()
         for each in paths:
             for place, record in _walk(store, each, visited):
                 if as_json:
@@ -62,17 +70,22 @@ def unknown_path(store: Store, path: str) -> click.ClickException:
     known = f"the objects are: {', '.join(_objects(store))}"
     while parent := parent.rpartition(".")[0]:
         record = _attribute(store.spaces, parent)
-        if has_path(store, parent) and record in (None, *MARKERS) and record not in (TABLE, QUEUE):
-            known = f"the attributes of {parent} are: {', '.join(map(bytes.decode, store.space(parent).keys()))}"
+        # A top-level object has no record of its own, and a nested object has the marker `NESTED`.
+        if has_path(store, parent) and record in (None, NESTED):
+            attributes = map(bytes.decode, store.space(parent).keys())
+            known = f"the attributes of {parent} are: {', '.join(attributes)}"
             break
     return click.ClickException(f"no object or attribute {path!r}; {known}")
 
 
 def _objects(store: Store) -> list[str]:
-    return [name for name in map(bytes.decode, store.space(SCHEMAS).keys()) if not name.startswith(INTERNAL)]
+    """Return the names of the application's objects."""
+    names = map(bytes.decode, store.space(SCHEMAS).keys())
+    return [name for name in names if not name.startswith(INTERNAL)]
 
 
 def _attribute(spaces: Mapping[str, Space], path: str) -> bytes | None:
+    """Return the record of the attribute at ``path``, or None if there is no such attribute."""
     parent, _, name = path.rpartition(".")
     if parent.startswith("#"):
         return None
@@ -80,13 +93,17 @@ def _attribute(spaces: Mapping[str, Space], path: str) -> bytes | None:
 
 
 def _walk(store: Store, path: str, visited: set[str]) -> Iterator[tuple[dict[str, Any], bytes]]:
-    # Attribute names with dots would give exponentially many routes to a path.
+    """Yield the place and the record of everything that is stored at or below ``path``."""
+    # In malformed data, attribute names can contain dots. The walk could then reach the same path in exponentially
+    # many ways, and would never finish.
     if path in visited:
         raise ValueError(f"{path} is stored twice")
     visited.add(path)
     record = _attribute(store.spaces, path)
     space = store.space(path)
-    if record is not None and not (record in MARKERS and space.length):
+    # Yield a marker only if its table, queue or object is empty. Otherwise, the contents are yielded instead.
+    has_contents = record in MARKERS and space.length > 0
+    if record is not None and not has_contents:
         yield {"path": path}, record
     for key in space.keys():  # noqa: SIM118
         place = locate(store.spaces, path, key)
@@ -106,11 +123,13 @@ def locate(spaces: Mapping[str, Space], name: str, key: bytes) -> dict[str, Any]
 def _render_key(key: object) -> Any:
     if isinstance(key, tuple):
         return [_render_key(element) for element in key]
-    return key if key is None or isinstance(key, int | str) else str(key)
+    if key is None or isinstance(key, int | str):
+        return key
+    return str(key)
 
 
 def render_value(record: bytes) -> Any:
-    """Convert a record for JSON. One that stands for a table, queue or nested object becomes an empty one."""
+    """Convert a record for JSON. The marker of a queue becomes ``[]``, and any other marker becomes ``{}``."""
     if record == QUEUE:
         return []
     if record in MARKERS:

@@ -15,7 +15,7 @@ from zmqraft.protocol.url import split_key
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse
 
-#: The kinds of the doctor's findings that the table would hide.
+# The table does not show these kinds of the doctor's findings, so they are printed after it.
 _KEY_ERRORS = ("keys needed", "no keys", "wrong key")
 _CLUSTER_PROBLEMS = ("no quorum", "partial view", "other cluster", "unfinished restore")
 _COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot size")
@@ -38,8 +38,10 @@ def status(address: ClusterAddress, as_json: bool) -> int:
     else:
         _print_table(output, cluster)
         _print_notices(address, cluster)
-    # Without any response, the address may just be wrong.
-    kinds = _KEY_ERRORS + _CLUSTER_PROBLEMS if cluster.reachable else _KEY_ERRORS
+    kinds: tuple[str, ...] = _KEY_ERRORS
+    # If no peer has responded, the address may just be wrong, so report nothing about the cluster.
+    if cluster.reachable:
+        kinds += _CLUSTER_PROBLEMS
     findings = [finding for finding in run_checks(cluster) if finding.kind in kinds]
     for finding in findings:
         notice(f"{finding.message} {finding.remedy}")
@@ -48,12 +50,16 @@ def status(address: ClusterAddress, as_json: bool) -> int:
 
 
 def _print_table(output: Output, cluster: Cluster) -> None:
-    rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
+    rows = []
+    for peer in cluster.peers:
+        address, _ = split_key(peer.url)
+        cells = _cells(peer, is_member=peer.id in cluster.members)
+        rows.append((peer.id, address, *cells))
     columns: tuple[str, ...] = _COLUMNS
     if any(_formats(peer) for peer in cluster.peers):
         columns = (*_COLUMNS, "formats")
         rows = [(*row, *_format_cells(peer)) for row, peer in zip(rows, cluster.peers, strict=True)]
-    output.table(columns, rows, _COLUMNS.index("term"))
+    output.table(columns, rows, right_align_from=_COLUMNS.index("term"))
 
 
 def _print_notices(address: ClusterAddress, cluster: Cluster) -> None:
@@ -65,8 +71,10 @@ def _print_notices(address: ClusterAddress, cluster: Cluster) -> None:
             notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")
     if not cluster.reachable:
         notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
-        if hint := max(address.credentials_hint(peer.problem) or "" for peer in cluster.peers):
-            notice(hint)
+        for peer in cluster.peers:
+            if hint := address.credentials_hint(peer.problem):
+                notice(hint)
+                break  # The hint is the same for all peers.
 
 
 def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
@@ -83,7 +91,7 @@ def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
 
 
 def _formats(response: PeerResponse) -> list[int] | None:
-    """Return the lowest and the highest format that a member supports, or None if it has no objects."""
+    """Return the lowest and highest data format of replicated objects that a peer supports, or None without objects."""
     match response.status:
         case {"objects": {"formatMin": int(lowest), "formatMax": int(highest)}}:
             return [lowest, highest]
@@ -94,7 +102,7 @@ def _format_cells(response: PeerResponse) -> list[str]:
     supported = _formats(response)
     if supported is None:
         return []
-    # Not `formats.describe`, because importing the object layer would slow down the command.
+    # This repeats `formats.describe`, because importing `zmqraft.replicated` would slow down the command.
     lowest, highest = supported
     return [str(lowest) if lowest == highest else f"{lowest}-{highest}"]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -50,7 +51,7 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
     with open_history(cluster, backup) as steps:
         store = state_before(steps, revision=None)  # The latest state.
         selected = [each for each in _timers_of(store) if not states or each.state in states]
-        selected.sort(key=lambda each: (each.record.due_us is None, each.record.due_us or 0, each.id))
+        selected.sort(key=_due_order)
         output = Output()
         for each in selected:
             fields = _fields(each.id, each.state, each.record)
@@ -70,7 +71,7 @@ def retry(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
     Requires the admin role. Exits with 1 if there is no such timer.
     """
     # The built-in `Locks` object also hosts the admin commands for the application's timers.
-    _apply(cluster, Locks.retry_timer, timer_ids, "rescheduled", "failed, retrying or waiting timer")
+    _apply(cluster, Locks.retry_timer, timer_ids, verb="rescheduled", noun="failed, retrying or waiting timer")
 
 
 @timers.command()
@@ -81,7 +82,7 @@ def cancel(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
 
     Requires the admin role. Exits with 1 if there is no such timer.
     """
-    _apply(cluster, Locks.cancel_timer, timer_ids, "cancelled", "timer")
+    _apply(cluster, Locks.cancel_timer, timer_ids, verb="cancelled", noun="timer")
 
 
 @timers.command("reset-time")
@@ -101,6 +102,7 @@ def reset_time_command(cluster: ClusterAddress) -> None:
 def _apply(
     cluster: ClusterAddress, command: ClassCommand[[int], bool], timer_ids: Sequence[int], verb: str, noun: str
 ) -> None:
+    """Run a command for each timer. ``verb`` reports a success, and ``noun`` names what a failed call did not find."""
     unknown = []
     with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
         for timer_id in timer_ids:
@@ -110,6 +112,12 @@ def _apply(
                 unknown.append(str(timer_id))
     if unknown:
         raise click.ClickException(f"no {noun} has the id {', '.join(unknown)}; see zmqraft timers list")
+
+
+def _due_order(timer: _ListedTimer) -> tuple[float, int]:
+    """Return the sort key of a timer. The timers of leases have no due time, and come last."""
+    due_us = timer.record.due_us
+    return (math.inf if due_us is None else due_us), timer.id
 
 
 def _timers_of(store: Store) -> Iterator[_ListedTimer]:
@@ -129,7 +137,7 @@ def _timers_of(store: Store) -> Iterator[_ListedTimer]:
 
 def _fields(timer_id: int, state: str, timer: TimerRecord) -> dict[str, Any]:
     return {
-        # As a number, it could exceed the precision of jq and JavaScript.
+        # The id is a string, because a number could exceed the precision of jq and JavaScript.
         "id": str(timer_id),
         "state": state,
         "due": None if timer.due_us is None else render_time(timer.due_us),

@@ -24,23 +24,28 @@ logger = get_logger(__name__)
 
 #: The number of keys per call in bulk operations, which keeps each call short and within the size limit of a query.
 BATCH_COUNT: Final = 500
-#: Keys with more bytes are hashed. Visitors can often choose them.
+#: A key with more bytes than this is replaced by its hash. The limit is needed because the visitors of a site can
+#: often choose the keys.
 _KEY_SIZE_MAX: Final = 250
 
 
 @dataclass
 class _ProcessState:
+    """The peer and the client that all connections to one location share within a process."""
+
     lock: threading.RLock = field(default_factory=threading.RLock)
     peer: Peer | None = None
     client: Client | None = None
-    #: The `Connection.objects` of the peer.
+    #: The dotted paths of the objects that the peer was started with; see `Connection.objects`.
     objects: tuple[str, ...] = ()
 
 
-# Django creates a backend per thread and per async request, so this cannot belong to an instance. The key includes the
-# process id, because a forked child can use neither the peer of its parent nor a lock that was held during the fork.
+# The state for each (process id, location). It is global, because Django creates a backend per thread and per async
+# request. The key includes the process id, because a forked child can use neither the peer of its parent nor a lock
+# that was held during the fork.
 _states: dict[tuple[int, str], _ProcessState] = {}
-# By location: the objects of all connections, because any of them may be the one that starts the peer.
+# For each location, the dotted paths of the objects of all its connections. Any of those connections may start the
+# peer, which must host the objects of all of them. The inner dict serves as an ordered set.
 _objects: dict[str, dict[str, None]] = {}
 
 
@@ -64,9 +69,11 @@ class Connection:
 
     def __post_init__(self) -> None:
         kind, _, directory = str(self.location).partition(":")
-        if self.location not in ("env", "memory") and not (kind == "local" and directory):
+        is_local = kind == "local" and directory != ""
+        if not is_local and self.location not in ("env", "memory"):
             raise ConfigurationError(f"the location must be 'env', 'local:DIR' or 'memory', not {self.location!r}")
-        _objects.setdefault(self.location, {}).update(dict.fromkeys(self.objects))
+        paths = _objects.setdefault(self.location, {})
+        paths.update(dict.fromkeys(self.objects))
 
     @property
     def client(self) -> Client:
@@ -98,7 +105,7 @@ class Connection:
         """Advance the clock of the location ``"memory"``, so that keys expire and timers run.
 
         Raises:
-            ConfigurationError: The location is another one.
+            ConfigurationError: The location is not ``"memory"``.
         """
         if self.location != "memory":
             raise ConfigurationError(f"pass_time() needs the location 'memory', not {self.location!r}")
@@ -107,7 +114,10 @@ class Connection:
         peer.pass_time(seconds)
 
     def close(self) -> None:
-        """Close the client and the peer of this process. The next use connects again, and finds ``"memory"`` empty."""
+        """Close the client and the peer of this process.
+
+        The next use connects again. At the location ``"memory"``, all data is lost.
+        """
         state = self._state()
         with state.lock:
             for each in (state.client, state.peer):
@@ -118,7 +128,11 @@ class Connection:
 
     def _state(self) -> _ProcessState:
         key = os.getpid(), self.location
-        return _states.get(key) or _states.setdefault(key, _ProcessState())
+        state = _states.get(key)
+        if state is None:
+            # `setdefault` is atomic, so threads that race here all get the same state.
+            state = _states.setdefault(key, _ProcessState())
+        return state
 
     def _new_client(self) -> Client:
         if self.location == "env":
@@ -129,6 +143,7 @@ class Connection:
         return Client.local(self.location.removeprefix("local:"))
 
     def _check_objects(self, state: _ProcessState) -> None:
+        """Raise ConfigurationError if the peer is already running without an object that this connection needs."""
         if state.peer is None:
             return
         missing = [each for each in self.objects if each not in state.objects]
@@ -139,14 +154,18 @@ class Connection:
             )
 
     def _peer(self) -> Peer:
+        """Return the peer of this process, and start it on first use."""
         state = self._state()
         with state.lock:
             self._check_objects(state)
             if state.peer is None:
                 paths = tuple(_objects.get(self.location, ()))
-                objects: list[Replicated] = [KeyValue(), *(pkgutil.resolve_name(path)() for path in paths)]
+                objects: list[Replicated] = [KeyValue()]
+                for path in paths:
+                    factory = pkgutil.resolve_name(path)
+                    objects.append(factory())
                 if self.location == "env":
-                    # gunicorn would kill a worker that waits for the other hosts.
+                    # Do not wait for a quorum, because gunicorn would kill a worker that waits for the other hosts.
                     peer = Peer.from_env(objects, wait=False)
                     peer.on("failure", _shut_down)
                 elif self.location == "memory":
@@ -166,18 +185,19 @@ def _shut_down(error: Exception) -> None:
 
 
 def stored_key(namespace: str, key: str, *, is_secret: bool = False) -> str:
-    """Return the key in the `KeyValue`, which has a bounded length."""
+    """Return the key under which an entry is stored in the `KeyValue`. A long or secret key is replaced by its hash."""
     data = key.encode(errors="surrogatepass")
+    # "#" marks a hash. A key that already starts with "#" is hashed too, so that it cannot pose as another key's hash.
     if len(data) > _KEY_SIZE_MAX or is_secret or key.startswith("#"):
         key = f"#{hashlib.sha256(data).hexdigest()}"
     return namespace + key
 
 
 def delete_all(client: Client, prefix: str) -> int:
-    """Delete any number of keys with a prefix, in batches, and return that number."""
+    """Delete all keys with a prefix, in batches, and return the number of deleted keys."""
     total = 0
     count = BATCH_COUNT
-    # Waiting for an empty batch could take forever while others keep writing.
+    # Stop at the first batch that is not full. An empty batch might never come while other clients keep writing.
     while count == BATCH_COUNT:
         count = client.apply(KeyValue.delete_prefix, prefix, limit=BATCH_COUNT)
         total += count

@@ -28,14 +28,17 @@ _SIGNATURE_SIZE: Final = 32
 
 def _sign(key: str, data: bytes, secret: str | bytes) -> bytes:
     name = key.encode()
-    # Covering the key prevents copying a value, such as an administrator's session, to another key.
+    # The signature covers the key, so that nobody can copy a value, such as an administrator's session, to another key.
     message = b"%d:%s%s" % (len(name), name, data)
-    # The salt is part of the stored format, and not the name of this module.
+    # The salt is part of the stored format. It must stay the same, whatever this module is called.
     return bytes(salted_hmac("zmqraft.django", message, secret, algorithm="sha256").digest())
 
 
 def _encode(key: str, value: object) -> int | bytes:
-    """Return a signature and a pickle. An integer stays as it is, so that the leader can increment it."""
+    """Return the stored form of a value: a signature, followed by the value's pickle.
+
+    An integer that the cluster can store is returned unchanged, so that the leader can increment it.
+    """
     if type(value) is int and value.bit_length() < 8 * INT_SIZE_MAX:
         return value
     data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
@@ -50,7 +53,11 @@ def _decode(stored: Any) -> Any:
 
 
 def _is_valid(key: str, stored: object) -> bool:
-    """Return whether a value is safe to decode. Unpickling others would let any client run code in the site."""
+    """Return whether a stored value is an integer or has a valid signature. None, for a missing entry, is invalid.
+
+    Only such values are safe to decode. Unpickling an unsigned value would let any client of the cluster run code in
+    the site.
+    """
     if not isinstance(stored, bytes):
         return type(stored) is int
     signature = stored[:_SIGNATURE_SIZE]
@@ -82,7 +89,8 @@ class RaftCache(BaseCache):
         if options:
             raise ConfigurationError(f"RaftCache never evicts, and has only the option 'timeout'; remove {[*options]}")
         self.connection = Connection(location, tuple(getattr(settings, "ZMQRAFT_OBJECTS", ())))
-        # clear() cannot rely on the key function, which may put KEY_PREFIX anywhere.
+        # All stored keys start with this namespace, so that `clear` can delete them by prefix. KEY_PREFIX alone would
+        # not do, because a custom KEY_FUNCTION may put it anywhere in the key.
         self._namespace = f"django/{quote(str(self.key_prefix), safe='')}/"
 
     @property
@@ -90,7 +98,8 @@ class RaftCache(BaseCache):
         return self.connection.client.options(timeout=self._call_timeout)
 
     def _key(self, key: object, version: int | None) -> str:
-        # The key of a session contains its cookie, with which any reader of the cluster or a backup could log in.
+        # The key of a session contains the session cookie, so it is stored as a hash. Otherwise, anyone who can read
+        # the cluster or a backup could log in with that cookie.
         is_session = str(key).startswith("django.contrib.sessions.")
         return stored_key(self._namespace, self.make_and_validate_key(key, version), is_secret=is_session)
 
@@ -104,9 +113,10 @@ class RaftCache(BaseCache):
         return self.get_many([key], version).get(key, default)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        # In this class, a *name* is the key in the `KeyValue`. This dict maps each name to the caller's key.
         originals = {self._key(key, version): key for key in keys}
         names = [*originals]
-        found = dict[str, Any]()
+        found: dict[str, Any] = {}
         for start in range(0, len(names), BATCH_COUNT):
             found |= self._client.query(KeyValue.get_many, names[start : start + BATCH_COUNT])
         return {originals[name]: _decode(stored) for name, stored in found.items() if _is_valid(name, stored)}
@@ -137,8 +147,9 @@ class RaftCache(BaseCache):
             return not self.has_key(key, version)
         name = self._key(key, version)
         encoded = _encode(name, value)
+        # `put` succeeds only if the key has this revision. The revision 0 requires that the key does not exist.
         revision = 0
-        # A badly signed value counts as missing, and only one caller may replace it.
+        # A badly signed value counts as missing, so it is replaced. The revision ensures that only one caller does so.
         while not self._client.apply(KeyValue.put, name, encoded, ttl=ttl, revision=revision):
             stored, revision = self._client.query(KeyValue.get_with_revision, name)
             if _is_valid(name, stored):
@@ -149,7 +160,7 @@ class RaftCache(BaseCache):
         """Atomically set an entry only if it exists, and return whether it did."""
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key)
-        name = self._key(key, None)
+        name = self._key(key, version=None)
         encoded = _encode(name, value)
         while True:
             stored, revision = self._client.query(KeyValue.get_with_revision, name)
@@ -171,6 +182,7 @@ class RaftCache(BaseCache):
         except KeyError:
             pass
         except TypeError:
+            # A badly signed value also raises TypeError, but counts as missing.
             if self.has_key(key, version):
                 raise TypeError(f"cannot add {delta!r} to {key!r}: both must be integers of up to 1,024 bits") from None
         raise ValueError(f"Key {key!r} not found")
@@ -185,14 +197,16 @@ class RaftCache(BaseCache):
         return was_deleted and _is_valid(name, stored)
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
-        if values := {self._key(key, version): None for key in keys}:
-            self._client.apply(KeyValue.update, values)
+        # `KeyValue.update` deletes the keys whose value is None.
+        deletions = {self._key(key, version): None for key in keys}
+        if deletions:
+            self._client.apply(KeyValue.update, deletions)
 
     def clear(self) -> None:
         """Delete all entries with the ``KEY_PREFIX`` of this cache, and nothing else in the cluster."""
         delete_all(self._client, self._namespace)
 
-    # The inherited versions of these methods make several calls, so they are not atomic.
+    # The following methods are overridden because the inherited versions make several calls, which are not atomic.
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         return await sync_to_async(self.incr)(key, delta, version)
@@ -219,6 +233,7 @@ class SessionStore(cache_sessions.SessionStore):
         try:
             data = self._cache.get(self.cache_key)
         except ZmqRaftError:
+            # Django would treat an outage as a missing session, and so log the user out.
             raise
         except Exception:
             # As in Django: an invalid cookie, or a pickle of a removed class, must not lock the user out.
@@ -232,7 +247,8 @@ class SessionStore(cache_sessions.SessionStore):
 
     def save(self, must_create: bool = False) -> None:
         """Store the session. Raises Django's ``UpdateError`` if it has been deleted, as by a concurrent logout."""
-        if must_create or self.session_key is None or not isinstance(self._cache, RaftCache):
+        is_new = must_create or self.session_key is None
+        if is_new or not isinstance(self._cache, RaftCache):
             super().save(must_create)
         elif not self._cache._replace(self.cache_key, self._get_session(), self.get_expiry_age()):
             raise UpdateError

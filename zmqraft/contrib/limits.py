@@ -54,12 +54,15 @@ class RaftStorage(Storage):
         return self._client.apply(KeyValue.incr, stored_key(_NAMESPACE, key), amount, ttl=expiry)
 
     def get(self, key: str) -> int:
-        return int(self._client.query(KeyValue.get, stored_key(_NAMESPACE, key), 0))
+        return int(self._client.query(KeyValue.get, stored_key(_NAMESPACE, key), 0))  # A missing counter is 0.
 
     def get_expiry(self, key: str) -> float:
-        return (self._client.query(KeyValue.ttl, stored_key(_NAMESPACE, key)) or 0) + time.time()
+        """Return the Unix time at which a counter expires, or the current time if it does not exist."""
+        ttl = self._client.query(KeyValue.ttl, stored_key(_NAMESPACE, key))
+        return time.time() + (ttl or 0)
 
     def check(self) -> bool:
+        """Return whether the cluster answers a query. The queried key need not exist."""
         try:
             self._client.query(KeyValue.get, _NAMESPACE)
         except ZmqRaftError:

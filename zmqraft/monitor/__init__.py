@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["PeerCollector", "monitor"]
 
+#: The module that defines each export.
 _MODULES = {"PeerCollector": "zmqraft.monitor.metrics", "monitor": "zmqraft.monitor.app"}
 
 
@@ -33,7 +34,11 @@ def __getattr__(name: str) -> Any:
 def web_monitor(
     settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]
 ) -> contextlib.AbstractContextManager[object]:
-    """Return a context manager that serves the monitor if that is enabled, or raise ConfigurationError."""
+    """Return a context manager that serves the web monitor. If the monitor is disabled, the context does nothing.
+
+    Raises:
+        ConfigurationError: The monitor is enabled, but the ``monitor`` extra is not installed.
+    """
     if not settings.enable:
         return contextlib.nullcontext()
     try:

@@ -32,7 +32,7 @@ __all__ = ["make_app", "monitor"]
 
 logger = get_logger(__name__)
 
-#: Maximum number of viewers per event stream. Each holds a file descriptor of the application.
+#: Maximum number of viewers per event stream. Each viewer uses one of the application's file descriptors.
 _VIEWERS_MAX: Final = 32
 #: Maximum number of queued events per viewer. Further events are dropped.
 _BACKLOG_MAX: Final = 64
@@ -49,7 +49,7 @@ _PUBLIC_FIELDS: Final = {
     "lastIndex",
     "snapshot",
 }
-#: The dashboard loads nothing but its own events.
+#: This policy lets the dashboard load nothing but its own event stream.
 _CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:"
 )
@@ -76,7 +76,14 @@ def monitor(peer: PeerProperties | Monitored) -> Starlette:
 
 
 def make_app(source: Callable[[], PeerHealth]) -> Starlette:
-    """Like `monitor`, for a peer that can be replaced. ``source`` is called for each request."""
+    """Create the application of `monitor` for a peer that may be replaced, as by a restart within the process.
+
+    Args:
+        source: Returns the `PeerHealth` of the current peer. It is called for each request.
+
+    Returns:
+        A Starlette application.
+    """
     # Endpoints that may block are plain functions, which Starlette runs in threads.
     return Starlette(
         routes=[
@@ -85,7 +92,7 @@ def make_app(source: Callable[[], PeerHealth]) -> Starlette:
             Route("/metrics", partial(_metrics, source)),
             Route("/livez", partial(_health_check, lambda: source().liveness_error())),
             Route("/readyz", partial(_health_check, lambda: source().readiness_error())),
-            # Used by zmq-raft's web monitor.
+            # zmq-raft's web monitor uses the remaining routes.
             Route("/monitor", _EventStream(partial(_peer_status, source), cross_origin=True), methods=["GET"]),
             Route("/status", partial(_status, source)),
             Route("/peer", partial(_peer, source, asyncio.Semaphore(_LOOKUPS_MAX))),
@@ -103,21 +110,25 @@ class _EventStream:
 
     def __init__(self, produce: Callable[[], AsyncIterator[str]], *, cross_origin: bool = False) -> None:
         self._produce = produce
-        # Without the second header, nginx would buffer the events.
+        # X-Accel-Buffering tells nginx to pass on each event at once, instead of buffering the response.
         self._headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         if cross_origin:
             self._headers["Access-Control-Allow-Origin"] = "*"
+        # The queue of unsent events of each viewer.
         self._viewers: set[asyncio.Queue[str]] = set()
+        # The first viewer creates this task.
         self._producer: asyncio.Task[None]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if len(self._viewers) >= _VIEWERS_MAX:
             text = f"this monitor already has {_VIEWERS_MAX} viewers; retry later, or use another peer's monitor\n"
-            await PlainTextResponse(text, 503, {"Connection": "close"})(scope, receive, send)
+            refusal = PlainTextResponse(text, status_code=503, headers={"Connection": "close"})
+            await refusal(scope, receive, send)
             return
         backlog: asyncio.Queue[str] = asyncio.Queue(_BACKLOG_MAX)
 
         async def events() -> AsyncIterator[str]:
+            # Tell the browser to wait 2,000 ms before it reconnects.
             yield "retry: 2000\n"
             while True:
                 yield await backlog.get()
@@ -149,9 +160,11 @@ async def _cluster(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
     """Yield the events for the dashboard."""
     dashboard = Dashboard()
     while True:
-        dashboard.update(await run_in_threadpool(source().probe, TIMEOUT))
+        cluster = await run_in_threadpool(source().probe, TIMEOUT)
+        dashboard.update(cluster)
         yield f"data: {json.dumps(dashboard.to_json())}\n\n"
-        await asyncio.sleep(dashboard.cluster.probed_at + INTERVAL - time.monotonic())
+        next_probe_at = cluster.probed_at + INTERVAL
+        await asyncio.sleep(next_probe_at - time.monotonic())
 
 
 async def _peer_status(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
@@ -165,10 +178,12 @@ async def _peer_status(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
 
 
 def _status(source: Callable[[], PeerHealth], request: Request) -> Response:
+    """Respond with the ID and URL of each member."""
     return JSONResponse({"peers": list(source().members().items())})
 
 
 async def _peer(source: Callable[[], PeerHealth], lookups: asyncio.Semaphore, request: Request) -> Response:
+    """Respond with the URL of the web monitor of the member that the parameter ``id`` names."""
     if (peer_id := request.query_params.get("id")) is None:
         return PlainTextResponse("the parameter id is missing\n", 400)
     members = await run_in_threadpool(source().members)
@@ -176,14 +191,16 @@ async def _peer(source: Callable[[], PeerHealth], lookups: asyncio.Semaphore, re
         return PlainTextResponse(f"{peer_id} is not a member\n", 404)
     try:
         async with lookups:
-            return JSONResponse({"id": peer_id, "url": await run_in_threadpool(_web_url, source(), peer_id, url)})
+            web_url = await run_in_threadpool(_web_url, source(), peer_id, url)
+            return JSONResponse({"id": peer_id, "url": web_url})
     except RequestError:
         return PlainTextResponse(f"{peer_id} does not respond, or has no web monitor\n", 503)
 
 
 def _web_url(source: PeerHealth, peer_id: str, url: str) -> str:
     with source.connect(peer_id, url) as client:
-        return str(client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=TIMEOUT)[0])
+        web_url, *_ = client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=TIMEOUT)
+        return str(web_url)
 
 
 def _metrics(source: Callable[[], PeerHealth], request: Request) -> Response:

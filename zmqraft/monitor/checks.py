@@ -1,7 +1,11 @@
 """The checks of ``zmqraft doctor`` and of the dashboard, which turn the state of a cluster into findings.
 
+A check is a generator that takes a `Cluster`, which holds the responses of all peers to one probe, and yields a
+`Finding` for each problem. The fields of a peer's ``status`` are described in docs/monitoring.md, "Status". The checks
+of replicated objects are in `object_checks`.
+
 Checks do no I/O, so they all see the same point in time. The dashboard has no login, so a check must pass any error
-text or file path through `Cluster.quote`. The checks of replicated objects are in `object_checks`.
+text or file path through `Cluster.quote`.
 """
 
 from __future__ import annotations
@@ -25,17 +29,19 @@ from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
 from zmqraft.utils.monitor import REPAIRING, STATUS_ERRORS
 
+#: A clock is reported if it differs from the median clock by more than this many seconds.
 _CLOCK_SKEW_MAX_S: Final = 5.0
+#: Two peers count as connected if one has heard from the other within this many seconds.
 _CONTACT_AGE_MAX_S: Final = 3.0
 #: Maximum age of a reported wrong-secret message, in seconds.
 _WRONG_SECRET_WINDOW_S: Final = 10.0
-#: The thresholds of the alerts in examples/alerts.yaml.
+# The next five thresholds match the alerts in examples/alerts.yaml.
 _SYNC_SECONDS_MAX: Final = 0.1
 _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX = 3
 _LEADER_CHANGES_WINDOW_S = 600.0
-#: The beginnings of the reasons for leader changes that a slow host, disk or network causes.
+#: If the reason for a leader change starts with one of these texts, the cause is a slow host, disk or network.
 _TIMEOUT_REASONS: Final = ("no heartbeat", "no quorum responded", "fsync on")
 #: Maximum log size before compaction is recommended, in bytes.
 _LOG_SIZE_MAX: Final = 10**9
@@ -54,10 +60,11 @@ _OTHER_CLUSTER_REMEDY: Final = (
     "to keep or abandon the restore. Then stop ALL peers of the cluster that you give up, move their data directories "
     "away, and restart them with the full list of peers"
 )
-#: Recovering while the missing members are merely unreachable would split the cluster.
+#: Recovery is only a last resort, because it would split the cluster if the missing members were merely unreachable.
 _LAST_RESORT: Final = "Only if that data is permanently lost, see: zmqraft data recover --help"
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
-#: libzmq does not distinguish a refused connection from a missing route.
+#: The kind, message and remedy for a refused or lost connection. The remedy also mentions the network, because libzmq
+#: does not distinguish a refused connection from a missing route.
 _NOT_RUNNING: Final = (
     "not running",
     "{id} is not running, or is still starting: nothing is listening at {url}.",
@@ -151,14 +158,23 @@ def run_checks(cluster: Cluster) -> list[Finding]:
 
 
 def _out_of_reach(cluster: Cluster) -> set[str]:
-    """Return the members that a probe through a tunnel has missed, although other members have just heard from them."""
+    """Return the members that are running, but that this host cannot reach because it connects through a tunnel.
+
+    A member counts as running if another member has just heard from it. Without a tunnel, the result is empty.
+    """
+    # Each contact is (peer ID, seconds since the contact). Followers report the leader, and the leader its followers.
     contacts = [(peer.status.get("leaderId"), peer.status.get("contactSeconds")) for peer in cluster.up]
     for peer in cluster.up:
-        contacts += [(name, each["contactSeconds"]) for name, each in peer.status.get("followers", {}).items()]
-    running = {name for name, age in contacts if name and age is not None and age < _CONTACT_AGE_MAX_S}
+        for name, follower in peer.status.get("followers", {}).items():
+            contacts.append((name, follower["contactSeconds"]))
+    running = {name for name, age in contacts if name and _is_recent(age)}
     if not cluster.aliases:
         return set()
     return running - {peer.id for peer in cluster.peers if peer.config}
+
+
+def _is_recent(contact_age_s: float | None) -> bool:
+    return contact_age_s is not None and contact_age_s < _CONTACT_AGE_MAX_S
 
 
 def _may_reject_client(peer: PeerResponse) -> bool:
@@ -167,20 +183,27 @@ def _may_reject_client(peer: PeerResponse) -> bool:
 
 
 def _quorum(cluster: Cluster) -> Iterator[Finding]:
+    """Report a cluster that has lost its quorum, or that cannot tolerate another failure."""
     repairing = {peer.id for peer in cluster.peers if peer.error == REPAIRING}
     has_response = bool(cluster.reachable or repairing)
     if not has_response and any(_may_reject_client(peer) for peer in cluster.peers):
         return  # The cluster may be healthy and only reject this client.
     if cluster.unadmitted and cluster.leader is None:
-        return  # See `_admission`.
+        return  # `_admission` reports the members that may not vote yet.
+    # Only the members that may vote count toward the quorum.
     up = len(cluster.up) - len(cluster.unadmitted)
     count = len(cluster.members)
-    missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
+    up_ids = {peer.id for peer in cluster.up}
+    missing = [peer_id for peer_id in cluster.members if peer_id not in up_ids]
+    # A missing member that has responded anyway belongs to another cluster.
     is_split = any(peer.id in missing and peer.config is not None for peer in cluster.peers)
-    # A leader steps down without a quorum, so recent contact proves that the others are up.
+    # A leader steps down without a quorum, so recent contact with a leader proves that a quorum is up.
     contacts = [peer.status["contactSeconds"] for peer in cluster.up if peer.status.get("leaderId")]
-    has_leader = any(age is not None and age < _CONTACT_AGE_MAX_S for age in contacts)
-    if missing and has_leader and (up < cluster.quorum or _out_of_reach(cluster).issuperset(missing)):
+    has_leader = any(_is_recent(age) for age in contacts)
+    is_partial_view = False
+    if missing and has_leader:
+        is_partial_view = up < cluster.quorum or _out_of_reach(cluster).issuperset(missing)
+    if is_partial_view:
         yield Finding(
             "partial view",
             tuple(missing),
@@ -223,10 +246,13 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _admission(cluster: Cluster) -> Iterator[Finding]:
+    """Report peers that have started without data, and may not vote yet. See docs/protocol.md, "Admission"."""
     empty = [peer.id for peer in cluster.unadmitted]
-    has_data = any(peer.log and peer.log.last_index for peer in cluster.up if peer.id not in empty)
+    admitted = [peer for peer in cluster.up if peer.id not in empty]
+    has_data = any(peer.log and peer.log.last_index for peer in admitted)
     if has_data and len(cluster.members) - len(empty) < cluster.quorum:
-        # The longest log need not be the newest, and a member that is down may have a newer one.
+        # The remedy leaves the choice among several survivors to the operator. The longest log need not be the
+        # newest, and a member that is down may have a newer one.
         survivors = cluster.members.keys() - empty
         best = names(survivors) if len(survivors) == 1 else f"the one of {names(survivors)} with the newest log"
         yield Finding(
@@ -243,10 +269,15 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         if (admission := peer.status["admission"]) is None:
             continue
         awaited = admission["waitingFor"]
-        if Rejection.WRONG_STATE_MACHINE in [rejection["reason"] for rejection in peer.status["rejections"].values()]:
-            continue  # See `_misrouted`.
-        if peer.id not in cluster.members and cluster.leader is not None and cluster.leader.peer.id in awaited:
-            continue  # Members reject an unknown key, so this peer's view is misleading. See `_non_members`.
+        rejection_reasons = [rejection["reason"] for rejection in peer.status["rejections"].values()]
+        if Rejection.WRONG_STATE_MACHINE in rejection_reasons:
+            continue  # `_misrouted` reports the cause.
+        if peer.id not in cluster.members:
+            awaits_leader = cluster.leader is not None and cluster.leader.peer.id in awaited
+            if awaits_leader:
+                # The members reject the unknown key of a non-member, so the leader only seems to be unreachable.
+                # `_non_members` reports this peer.
+                continue
         remedy = _admission_remedy(cluster, peer, admission, has_data)
         blocks_writes = len(cluster.up) - len(empty) < cluster.quorum
         yield Finding(
@@ -263,6 +294,7 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Mapping[s
             "It can vote once it has caught up with a leader that the other members follow. Do not replace "
             "another peer until then."
         )
+    # A cluster exists, but this peer tries to found a new one with peers that are not members.
     if has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
         return f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
     if down & cluster.foreign_ids:
@@ -274,7 +306,7 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Mapping[s
     if cluster.leader is not None and cluster.leader.peer.id in awaited:
         return f"Check that {peer.id} can reach the leader, {cluster.leader.peer.id}."
     if cluster.leader is not None:
-        # Only a zmq-raft leader makes a peer wait for other members.
+        # The leader must run zmq-raft. Under a zmqraft leader, a joining peer does not wait for other members.
         return (
             f"Start {names(down)}. Only if that is permanently impossible, run: "
             f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
@@ -283,10 +315,13 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Mapping[s
 
 
 def _misrouted(cluster: Cluster) -> Iterator[Finding]:
+    """Report addresses that lead to the wrong peer, the wrong cluster or the wrong kind of state machine."""
     reachable = {peer.id for peer in cluster.reachable}
     for peer in cluster.zmqraft_peers:
         for peer_id, rejection in peer.status["rejections"].items():
             is_wrong_peer = rejection["reason"] == Rejection.WRONG_PEER
+            # If this host finds the peer in the right cluster, then the address is wrong only on the rejected host.
+            is_wrong_cluster = rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in reachable
             if rejection["reason"] == Rejection.WRONG_STATE_MACHINE:
                 yield Finding(
                     "wrong state machine",
@@ -294,7 +329,7 @@ def _misrouted(cluster: Cluster) -> Iterator[Finding]:
                     f"{peer.id} cannot share a cluster with {peer_id}: only one of them serves replicated objects.",
                     f"{STATE_MACHINE_REMEDY}.",
                 )
-            elif is_wrong_peer or (rejection["reason"] == Rejection.WRONG_CLUSTER and peer_id in reachable):
+            elif is_wrong_peer or is_wrong_cluster:
                 yield Finding(
                     "wrong address",
                     (peer.id, peer_id),
@@ -306,12 +341,13 @@ def _misrouted(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _leader(cluster: Cluster) -> Iterator[Finding]:
+    """Report a cluster that has a quorum, but no leader."""
     has_quorum = len(cluster.up) - len(cluster.unadmitted) >= cluster.quorum
     if cluster.leader is None and has_quorum and not _out_of_reach(cluster):
         changes = [change for peer in cluster.zmqraft_peers for change in peer.status["leaders"]]
         reason = "reason unknown"
         if changes:
-            # Each change is (leader, term, time, reason).
+            # Each change is (leader, term, time, reason). Report the reason for the latest change.
             *_, reason = max(changes, key=lambda change: change[2])
         yield Finding(
             "no leader",
@@ -343,12 +379,15 @@ def _stalled(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _links(cluster: Cluster) -> Iterator[Finding]:
-    # A peer with a different URL in the file has probably moved, and the other members still use its old address.
-    targets = [
-        peer
-        for peer in cluster.up
-        if cluster.configured.get(peer.id, cluster.members[peer.id]) == cluster.members[peer.id]
-    ]
+    """Report members that are up, but cannot reach each other."""
+    targets = []
+    for peer in cluster.up:
+        # Skip a peer that has another URL in the configuration file. That peer has probably moved, and the other
+        # members still use its old address. `_outdated_file` reports the difference.
+        has_moved = peer.id in cluster.configured and cluster.configured[peer.id] != cluster.members[peer.id]
+        if not has_moved:
+            targets.append(peer)
+    # The (source ID, target ID) of the links that have been reported.
     broken = set()
     for source in cluster.up:
         for peer in targets:
@@ -368,14 +407,11 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
     for peer in targets:
         follower = leader.status.get("followers", {}).get(peer.id)
         is_leader = peer.log is not None and peer.log.is_leader
-        if (leader.id, peer.id) in broken:
+        if (leader.id, peer.id) in broken or follower is None:
             continue
-        if (
-            follower is not None
-            and follower["contactSeconds"] > _CONTACT_AGE_MAX_S
-            and not is_leader
-            and peer.id not in leader.status["rejections"]
-        ):
+        is_silent = follower["contactSeconds"] > _CONTACT_AGE_MAX_S
+        # A second leader, or a peer that rejects the leader's requests, is silent for a reason other than the network.
+        if is_silent and not is_leader and peer.id not in leader.status["rejections"]:
             yield Finding(
                 "partitioned",
                 (peer.id,),
@@ -389,6 +425,7 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
+    """Report each member that has not answered the probe, with the most specific cause that is known."""
     unresponsive = []
     expected = cluster.members.keys() - _out_of_reach(cluster)
     for peer in cluster.peers:
@@ -406,6 +443,7 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
             fields = {"id": peer.id, "url": split_key(peer.url)[0]}
             yield Finding(kind, (peer.id,), message.format(**fields), remedy.format(**fields))
         elif peer.failure is not None and peer.failure.is_key_error:
+            # The text of a key error has the form "message: remedy".
             message, _, remedy = str(peer.problem).partition(": ")
             yield Finding("wrong key", (peer.id,), f"{peer.id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
         else:
@@ -470,8 +508,9 @@ def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
 def _non_members(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.reachable:
         leader_id = None if peer.log is None else peer.log.leader_id
-        # Former members can have their own leader.
-        if peer.id not in cluster.members and (leader_id is None or leader_id in cluster.members):
+        # Former members can have elected their own leader. Do not advise adding such peers.
+        has_other_leader = leader_id is not None and leader_id not in cluster.members
+        if peer.id not in cluster.members and not has_other_leader:
             url, key = split_key(peer.url)
             address = with_key(f"{url}/{peer.id}", key)
             command = f"zmqraft member add {cluster.option} '{address}'"
@@ -485,11 +524,17 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _outdated_file(cluster: Cluster) -> Iterator[Finding]:
-    different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()} - cluster.foreign_ids
-    # A file may list tunnels, whose addresses must never become those of the members.
-    different -= {peer_id for peer_id, _ in cluster.aliases.items() & cluster.configured.items()}
-    # During a restore, the file is right: a shorter list would let both the old and the new cluster accept writes.
-    if cluster.reachable and cluster.configured and different and cluster.restore_wait is None:
+    """Report a configuration file whose peers differ from the members of the cluster."""
+    # The (ID, URL) pairs that only the file has, or only the cluster.
+    unmatched = cluster.configured.items() ^ cluster.members.items()
+    different = {peer_id for peer_id, _ in unmatched} - cluster.foreign_ids
+    # A file may list the address of a tunnel. Do not report that address: the remedy would make it the member's own.
+    tunnels = cluster.aliases.items() & cluster.configured.items()
+    different -= {peer_id for peer_id, _ in tunnels}
+    can_compare = cluster.reachable and cluster.configured
+    # During a restore, the file lists more peers than the cluster has, and must stay that way. With a shorter list,
+    # both the old and the new cluster could accept writes.
+    if can_compare and different and cluster.restore_wait is None:
         if cluster.configured.keys() == cluster.members.keys():
             remedy = (
                 f"If the file is correct, run: zmqraft member update {cluster.option}. Otherwise fix it on every host."
@@ -538,6 +583,7 @@ def _settings(cluster: Cluster) -> Iterator[Finding]:
                 f"{name} is {value} on {names(ids)}, but {typical} on {names(others)}.",
                 f"Use the same value in all configuration files, and restart {names(ids)}.",
             )
+    # ``authorizedKeys`` is None on a peer that does not use encryption.
     keys = {peer.id: peer.status["authorizedKeys"] for peer in cluster.zmqraft_peers}
     for ids, others in _outliers(keys):
         lacking = [peer_id for peer_id in (*ids, *others) if keys[peer_id] is None]
@@ -552,7 +598,7 @@ def _settings(cluster: Cluster) -> Iterator[Finding]:
 
 def _versions(cluster: Cluster) -> Iterator[Finding]:
     versions = {peer.id: peer.status["version"] for peer in cluster.zmqraft_peers}
-    newest = max(versions.values(), key=lambda version: [*map(int, re.findall(r"\d+", version))], default="")
+    newest = max(versions.values(), key=_version_numbers, default="")
     old = [peer_id for peer_id, version in versions.items() if version != newest]
     if old:
         running = ", ".join(sorted({versions[peer_id] for peer_id in old}))
@@ -562,6 +608,11 @@ def _versions(cluster: Cluster) -> Iterator[Finding]:
             f"zmqraft is outdated on {names(old)}: {running}. The newest version in the cluster is {newest}.",
             f"Upgrade and restart {names(old)}, one at a time. Wait for each to catch up; see zmqraft status.",
         )
+
+
+def _version_numbers(version: str) -> list[int]:
+    """Return the numbers in a version, for sorting. For example, "1.10.2" becomes ``[1, 10, 2]``."""
+    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
@@ -576,9 +627,13 @@ def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], t
 
 
 def _clocks(cluster: Cluster) -> Iterator[Finding]:
-    # The local clock counts toward the median, and breaks a tie.
-    ahead = sorted([0.0, *(peer.ahead_s for peer in cluster.zmqraft_peers)])
-    typical = min(ahead[len(ahead) // 2], ahead[(len(ahead) - 1) // 2], key=abs)
+    """Report the clocks that differ from the median clock."""
+    # The offsets are relative to the clock of this host, which counts toward the median with the offset 0.
+    offsets = sorted([0.0, *(peer.ahead_s for peer in cluster.zmqraft_peers)])
+    upper_median = offsets[len(offsets) // 2]
+    lower_median = offsets[(len(offsets) - 1) // 2]
+    # If the two medians differ, trust the one that is closer to the clock of this host.
+    typical = min(upper_median, lower_median, key=abs)
     for peer in cluster.zmqraft_peers:
         difference = peer.ahead_s - typical
         if abs(difference) > _CLOCK_SKEW_MAX_S:
@@ -602,12 +657,14 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
         free = peer.status["diskFree"]
         sync = peer.status["recentSyncSeconds"]
         if peer in low_on_space:
+            # If too few members are up at all, then the disks are not what blocks the writes.
+            has_quorum = len(cluster.up) >= cluster.quorum
             yield Finding(
                 "disk full",
                 (peer.id,),
                 f"The disk of {peer.id} is nearly full{cluster.quote(peer.status['diskShortage'])}.",
                 _disk_space_remedy(cluster, peer),
-                blocks_writes=len(with_space) < cluster.quorum <= len(cluster.up),
+                blocks_writes=has_quorum and len(with_space) < cluster.quorum,
             )
         elif free is not None and free < _DISK_FREE_MIN:
             yield Finding(
@@ -664,6 +721,7 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _lag(cluster: Cluster) -> Iterator[Finding]:
+    """Report the members, and other readers of the log, that do not catch up with the leader."""
     if cluster.leader is None:
         return
     leader = cluster.leader.peer
@@ -693,6 +751,7 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
                 f"{peer.id} is {commit_index - log.last_applied:,} entries behind, and is not catching up.",
                 f"Check the logs of {peer.id}, its disk, and its connection to the leader.",
                 transient=True,
+                # The second probe confirms the finding only if the peer has applied nothing in the meantime.
                 state=log.last_applied,
             )
 
@@ -701,16 +760,17 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _elections(cluster: Cluster) -> Iterator[Finding]:
+    """Report frequent unplanned leader changes, as seen by the peer that has seen the most."""
     cutoff = time.time() - _LEADER_CHANGES_WINDOW_S
-    # Count each term once: a follower also records a change when it regains contact with the same leader.
-    elections = [
-        {term: reason for leader, term, at, reason in peer.status["leaders"] if leader is not None and at > cutoff}
-        for peer in cluster.zmqraft_peers
-    ]
-    # A peer that was restarting has missed the reason, but another one knows it.
-    planned = {term for each in elections for term, reason in each.items() if is_planned(reason)}
-    unplanned = [[reason for term, reason in each.items() if term not in planned] for each in elections]
-    reasons = max(unplanned, key=len, default=[])
+    elections_by_peer = [_elections_since(peer, cutoff) for peer in cluster.zmqraft_peers]
+    # An election counts as planned if any peer says so, because a peer that was restarting has missed the reason.
+    planned_terms: set[int] = set()
+    for elections in elections_by_peer:
+        planned_terms |= {term for term, reason in elections.items() if is_planned(reason)}
+    unplanned_by_peer = []
+    for elections in elections_by_peer:
+        unplanned_by_peer.append([reason for term, reason in elections.items() if term not in planned_terms])
+    reasons = max(unplanned_by_peer, key=len, default=[])
     if len(reasons) > _LEADER_CHANGES_MAX:
         if reasons[-1].startswith(_TIMEOUT_REASONS):
             remedy = (
@@ -727,7 +787,18 @@ def _elections(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _elections_since(peer: PeerResponse, cutoff: float) -> dict[int, str]:
+    """Return the reason for each election that a peer has seen after the Unix time ``cutoff``, by term."""
+    # Count each term once, because a follower also records a change when it regains contact with the same leader.
+    reasons = {}
+    for leader_id, term, seen_at, reason in peer.status["leaders"]:
+        if leader_id is not None and seen_at > cutoff:
+            reasons[term] = reason
+    return reasons
+
+
 def _exposed(cluster: Cluster) -> Iterator[Finding]:
+    """Report data and key files that other users of a peer's host can access."""
     for peer in cluster.zmqraft_peers:
         if cluster.is_public and peer.status["exposed"]:
             message = f"Some files on the host of {peer.id} have unsafe permissions."
@@ -743,10 +814,13 @@ def _exposed(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _wrong_secret_clients(cluster: Cluster) -> Iterator[Finding]:
-    senders = {(peer.id, name) for peer in cluster.zmqraft_peers for name in _wrong_secret_senders(peer)}
-    targets = [peer_id for peer_id, name in senders if not name]
-    # A peer with a wrong secret also connects as a client, and is reported by `_unresponsive`.
-    if targets and len(targets) == len(senders):
+    # Each pair is (receiver ID, sender ID). The sender ID of a client is "".
+    pairs = {(peer.id, sender) for peer in cluster.zmqraft_peers for sender in _wrong_secret_senders(peer)}
+    targets = [receiver for receiver, sender in pairs if not sender]
+    # A peer with a wrong secret also connects as a client, and `_unresponsive` reports that peer. So blame a client
+    # only if no peer is among the senders.
+    are_all_clients = len(targets) == len(pairs)
+    if targets and are_all_clients:
         yield Finding(
             "client with a wrong secret",
             tuple(targets),

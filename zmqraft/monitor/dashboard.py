@@ -1,7 +1,7 @@
 """Derives what the dashboard shows from a series of cluster probes, without I/O.
 
-The web page has no login, and gets nothing but the result of `Dashboard.to_json`. That must not contain application
-data, error texts, file paths or the addresses of clients.
+The web page has no login, and gets nothing but the result of `Dashboard.to_json`. That result must not contain
+application data, error texts, file paths or the addresses of clients.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmqraft.monitor.checks import run_checks
 from zmqraft.monitor.findings import Finding
@@ -34,10 +34,20 @@ _FIELDS: Final = {
 INTERVAL: Final = 1.0
 #: The timeout of a probe's requests in seconds. A hung member delays each update by this much.
 TIMEOUT: Final = 2.0
-#: The number of rounds after which a transient finding is confirmed.
+#: A transient finding is shown only if it was also found this many probes earlier.
 _RECHECK_ROUNDS: Final = 2
 #: Number of leader changes to report.
 _CHANGES_MAX: Final = 10
+
+
+class _Report(NamedTuple):
+    """One peer's report of a leader change. Of several reports of the same change, the smallest is the best."""
+
+    #: False if the report comes from the leader that was elected or has stepped down.
+    is_second_hand: bool
+    unix_time: float
+    event: str
+    reason: str
 
 
 class Dashboard:
@@ -46,9 +56,11 @@ class Dashboard:
     def __init__(self) -> None:
         self.cluster = Cluster([], {})
         self._previous = self.cluster
-        # The ``leaders`` field of each peer's latest status. A peer that is down has the reason why it stepped down.
+        # The ``leaders`` field of each peer's latest status, as (leader ID, term, Unix time, reason). It is kept while
+        # a peer is down, because only that peer knows why it has stepped down.
         self._leaders: dict[str, Sequence[tuple[str | None, int, float, str]]] = {}
-        self._recent_findings: deque[list[Finding]] = deque([[]] * _RECHECK_ROUNDS, _RECHECK_ROUNDS)
+        # The findings of the latest probes, oldest first.
+        self._recent_findings: deque[list[Finding]] = deque([[]] * _RECHECK_ROUNDS, maxlen=_RECHECK_ROUNDS)
 
     def update(self, cluster: Cluster) -> None:
         """Take the result of the next probe."""
@@ -62,26 +74,35 @@ class Dashboard:
 
     def rate(self, old: int, new: int) -> float | None:
         """Return the increase of a counter per second since the previous probe, or None if a restart has reset it."""
-        return (new - old) / (self.cluster.probed_at - self._previous.probed_at) if old <= new else None
+        if old <= new:
+            elapsed = self.cluster.probed_at - self._previous.probed_at
+            return (new - old) / elapsed
+        return None
 
     def leader_changes(self) -> list[tuple[float, str, str]]:
         """Return the latest leader changes as (Unix time, event, reason), newest first.
 
         A leader's own report takes precedence, and is the only source of the reason why it stepped down.
         """
-        # Maps (term, is an election) to (is second-hand, time, event, reason), so that `min` prefers a leader's own.
-        merged: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
+        # The best report of each election, and of each time that a leader has stepped down, by term.
+        elections: dict[int, _Report] = {}
+        step_downs: dict[int, _Report] = {}
         for peer_id, history in self._leaders.items():
             was_leader = False
-            for leader_id, term, seconds, reason in history:
-                is_self = leader_id == peer_id
+            for leader_id, term, unix_time, reason in history:
+                is_leader = leader_id == peer_id
                 if leader_id is not None:
-                    change = (not is_self, seconds, f"{leader_id} became leader in term {term}", reason)
-                    merged[term, True] = min(change, merged.get((term, True), change))
+                    event = f"{leader_id} became leader in term {term}"
+                    report = _Report(is_second_hand=not is_leader, unix_time=unix_time, event=event, reason=reason)
+                    if term not in elections or report < elections[term]:
+                        elections[term] = report
                 elif was_leader:
-                    merged[term, False] = (False, seconds, f"{peer_id} stepped down", reason)
-                was_leader = is_self
-        return sorted((change[1:] for change in merged.values()), reverse=True)[:_CHANGES_MAX]
+                    event = f"{peer_id} stepped down"
+                    step_downs[term] = _Report(is_second_hand=False, unix_time=unix_time, event=event, reason=reason)
+                was_leader = is_leader
+        reports = [*elections.values(), *step_downs.values()]
+        changes = [(report.unix_time, report.event, report.reason) for report in reports]
+        return sorted(changes, reverse=True)[:_CHANGES_MAX]
 
     def to_json(self) -> dict[str, Any]:
         """Return the event for the page. Call this once after each `update`."""
@@ -101,20 +122,27 @@ class Dashboard:
         }
 
     def _sample(self) -> dict[str, float | None]:
-        """Return the throughput and latency since the previous probe. Each member counts its own time as leader."""
+        """Return the throughput and the commit latency since the previous probe.
+
+        A member counts only what it has done as leader, so the values of all members are added up.
+        """
         rates = []
+        # A histogram of the commit latency, with a bucket for each bound in `SECONDS`, and one for larger values.
         commits = [0] * (len(SECONDS) + 1)
         for new in self.cluster.reachable:
             if (old := self.previous(new)) is None:
                 continue
-            before = _count(old)
-            after = _count(new)
-            if before is not None and after is not None and (rate := self.rate(before, after)) is not None:
-                rates.append(rate)
+            before = _operation_count(old)
+            after = _operation_count(new)
+            if before is not None and after is not None:
+                rate = self.rate(before, after)
+                if rate is not None:
+                    rates.append(rate)
             with suppress(*STATUS_ERRORS):
                 histograms = [peer.status["commitSeconds"]["counts"] for peer in (old, new)]
-                # With other buckets, the counts would mean other latencies.
+                # `strict` skips a peer with another number of buckets, whose counts would stand for other latencies.
                 buckets = zip(commits, *histograms, strict=True)
+                # A restart resets the counts, so a difference can be negative.
                 commits = [total + max(new_count - old_count, 0) for total, old_count, new_count in buckets]
         return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
 
@@ -133,6 +161,7 @@ def _leader_history(peer: PeerResponse) -> list[tuple[str | None, int, float, st
 
 
 def _typed(value: object, kind: Any) -> object:
+    """Return the value if it has the expected type, and None otherwise."""
     return value if isinstance(value, kind) else None
 
 
@@ -142,10 +171,13 @@ def _connection_count(peer: PeerResponse) -> int | None:
     return None
 
 
-def _count(peer: PeerResponse) -> int | None:
-    """Return the number of calls, or without objects the commit index of a leader."""
+def _operation_count(peer: PeerResponse) -> int | None:
+    """Return the counter from which the throughput is computed, or None if the peer has no such counter.
+
+    With replicated objects, the counter is the number of calls. Otherwise, it is the commit index of the leader.
+    """
     if "objects" in peer.status:
-        # One entry holds the effects of many calls, and a query has none.
+        # The commit index would be too low here: one entry holds many commands, and queries write no entries.
         with suppress(*STATUS_ERRORS):
             return int(sum(each["calls"] for each in peer.status["objects"]["commands"].values()))
         return None
@@ -155,7 +187,8 @@ def _count(peer: PeerResponse) -> int | None:
 def _member(peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
     if (log := peer.log) is not None:
-        member["status"] = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()} | {
+        copied = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()}
+        member["status"] = copied | {
             # A zmq-raft peer only tells whether it is the leader.
             "state": peer.status.get("state", "Leader" if log.is_leader else "Follower"),
             "currentTerm": log.term,
@@ -172,7 +205,9 @@ def _quantile(counts: Sequence[int], fraction: float) -> float | None:
     rank = fraction * sum(counts)
     if not rank:
         return None
-    for lower, upper, count in zip((0.0, *SECONDS), SECONDS, counts, strict=False):
+    lower_bounds = (0.0, *SECONDS)
+    # The last bucket has no upper bound, so the loop omits it. For a quantile in it, return its lower bound.
+    for lower, upper, count in zip(lower_bounds, SECONDS, counts, strict=False):
         if rank <= count:
             return lower + (upper - lower) * rank / count
         rank -= count

@@ -1,4 +1,4 @@
-"""The result of a check of ``zmqraft doctor``, and help with its wording."""
+"""`Finding`, which the checks of ``zmqraft doctor`` yield, and a helper that lists names in its messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class Finding:
-    """A problem and its remedy."""
+    """A problem and its remedy. Comparisons ignore the texts, which may contain numbers that change between probes."""
 
     #: A stable identifier, for scripts.
     kind: str
@@ -17,8 +17,9 @@ class Finding:
     message: str = field(compare=False)
     remedy: str = field(compare=False)
     blocks_writes: bool = False
-    #: If set, the finding is reported only if a second probe confirms it, with the same ``state``.
+    #: Whether the problem may go away by itself. If so, it is reported only if a second probe has an equal finding.
     transient: bool = False
+    #: A value that must be the same in both probes, such as the applied index of a peer that seems to be stuck.
     state: object = None
 
 

@@ -19,10 +19,10 @@ from zmqraft.utils.monitor import STATUS_ERRORS
 
 __all__ = ["PeerCollector"]
 
-#: Leaves out a metric whose field is missing, null, or of another type.
+#: A context manager that skips a metric if its status field is missing, is null, or has an unexpected type.
 _if_present: Final = suppress(*STATUS_ERRORS)
 
-#: Metric name, help text and status field.
+# In the following tables, each row has the name of a metric, its help text, and the status field with its value.
 _GAUGES: Final = (
     ("term", "Current Raft term.", "currentTerm"),
     ("commit_index", "Index of the last entry known to be committed.", "commitIndex"),
@@ -45,6 +45,7 @@ _COUNTERS_BY_REASON: Final = (
     ("updates_refused", "Number of refused updates. Clients retry most of them on another peer.", "updatesRefused"),
     ("messages_dropped", "Number of dropped messages, and of connections closed by a limit.", "dropped"),
 )
+#: These rows end with the upper bounds of the buckets.
 _HISTOGRAMS: Final = (
     ("sync_seconds", "Latency of writing and syncing new entries.", "syncSeconds", SECONDS),
     ("commit_seconds", "Latency from proposal to commit of a batch, on the leader.", "commitSeconds", SECONDS),
@@ -60,7 +61,7 @@ _OBJECT_COUNTERS: Final = (
     ("replica_failures", "Number of times that the replica has failed.", "failures"),
     ("timers_evicted", "Number of failed timers that were evicted from their list.", "evictedTimers"),
 )
-#: The value is the status field, or its length.
+#: If the status field is a list or a dict, the value of the gauge is its length.
 _OBJECT_GAUGES: Final = (
     ("revision", "Revision of the last transaction applied.", "revision"),
     ("objects_bytes", "Size of the stored objects.", "size"),
@@ -135,7 +136,12 @@ class _Families:
         self._peer_id = peer_id
 
     def from_status(self, status: Mapping[str, Any]) -> Iterator[Metric]:
-        """Yield the metrics. A standby worker may get the status of another version, so any of them can be missing."""
+        """Yield the metrics for a status, skipping those whose fields the status lacks.
+
+        Any field can be missing: a standby worker reports the status of a peer in another process, which may run
+        another version of zmqraft.
+        """
+        # By the convention of Prometheus, an info metric has the value 1, and its data is in the labels.
         yield self._family(GaugeMetricFamily, "info", "The zmqraft version.", {(VERSION,): 1}, "version")
         with _if_present:
             yield self.gauge("has_leader", "Whether a leader is known.", status["leaderId"] is not None)
@@ -152,7 +158,7 @@ class _Families:
             yield self.gauge("members", "Number of members in this peer's configuration.", len(status["peers"]))
         for name, text, key in _COUNTERS:
             with _if_present:
-                yield self._family(CounterMetricFamily, name, text, {(): status[key]})
+                yield self._counter(name, text, status[key])
         for name, text, key in _COUNTERS_BY_REASON:
             with _if_present:
                 samples = {(reason,): count for reason, count in status[key].items()}
@@ -160,9 +166,11 @@ class _Families:
         for name, text, key, bounds in _HISTOGRAMS:
             with _if_present:
                 histogram = HistogramMetricFamily(f"zmqraft_{name}", text, labels=["peer"])
+                # The status has a separate count for each bucket, but Prometheus expects cumulative counts.
                 counts = accumulate(map(float, status[key]["counts"]))
-                buckets = zip([*map(str, bounds), "+Inf"], counts, strict=True)
-                histogram.add_metric([self._peer_id], [*buckets], float(status[key]["sum"]))
+                upper_bounds = [*map(str, bounds), "+Inf"]
+                buckets = list(zip(upper_bounds, counts, strict=True))
+                histogram.add_metric([self._peer_id], buckets, float(status[key]["sum"]))
                 yield histogram
         for name, text, key in _FOLLOWER_GAUGES:
             with _if_present:
@@ -178,7 +186,7 @@ class _Families:
             yield self.gauge("replica_healthy", text, objects["failure"] is None)
         for name, text, key in _OBJECT_COUNTERS:
             with _if_present:
-                yield self._family(CounterMetricFamily, name, text, {(): objects[key]})
+                yield self._counter(name, text, objects[key])
         for name, text, key in _OBJECT_GAUGES:
             with _if_present:
                 value = objects[key]
@@ -188,14 +196,17 @@ class _Families:
                 sizes = {(path,): table[key] for path, table in objects["tables"].items()}
                 yield self._family(GaugeMetricFamily, name, text, sizes, "table")
         with _if_present:
-            queues = objects["jobs"].items()
-            jobs = {(path, state): count for path, queue in queues for state, count in queue["counts"].items()}
+            jobs = {}
+            for path, queue in objects["jobs"].items():
+                for state, count in queue["counts"].items():
+                    jobs[path, state] = count
             yield self._family(GaugeMetricFamily, "jobs", "Number of jobs.", jobs, "queue", "state")
         for name, text, key in _QUEUE_GAUGES:
             with _if_present:
                 ages = {(path,): queue[key] for path, queue in objects["jobs"].items()}
                 yield self._family(GaugeMetricFamily, name, text, ages, "queue")
         with _if_present:
+            # Each call must have exactly one outcome, but ``calls`` includes all others, and ``failed`` the bugs.
             samples: dict[tuple[str, str], int] = {}
             for command, counts in objects["commands"].items():
                 samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]
@@ -210,7 +221,12 @@ class _Families:
                 yield self._family(CounterMetricFamily, name, text, totals, "command")
 
     def gauge(self, name: str, text: str, value: float) -> Metric:
+        """Return a gauge with a single sample, which has no label besides ``peer``."""
         return self._family(GaugeMetricFamily, name, text, {(): value})
+
+    def _counter(self, name: str, text: str, value: float) -> Metric:
+        """Return a counter with a single sample, which has no label besides ``peer``."""
+        return self._family(CounterMetricFamily, name, text, {(): value})
 
     def _family(
         self,

@@ -1,7 +1,9 @@
 """The checks that concern replicated objects: replicas, upgrades, commands, timers, quotas and jobs.
 
-`zmqraft.monitor.checks` runs them, and its rules apply here too. They read only the status that the peers report,
-because importing `zmqraft.replicated` would slow down ``zmqraft status``.
+`zmqraft.monitor.checks` runs these checks, and its module docstring has the rules that every check follows.
+
+The checks read only the field ``objects`` of the status that the peers report; see docs/monitoring.md, "Status". This
+module does not import `zmqraft.replicated`, because that import would slow down ``zmqraft status``.
 """
 
 from __future__ import annotations
@@ -17,13 +19,15 @@ from zmqraft.monitor.findings import Finding, names
 from zmqraft.monitor.probe import Cluster
 from zmqraft.utils.monitor import STATUS_ERRORS
 
+#: The cluster time is reported if it differs from the median clock by more than this many seconds.
 _TIME_OFFSET_MAX_S: Final = 60.0
-#: The thresholds of the alerts in examples/alerts.yaml.
+# The next two thresholds match the alerts in examples/alerts.yaml.
 _QUOTA_USAGE_MAX: Final = 0.8
 _JOB_AGE_MAX_S: Final = 300.0
-#: Seconds for which a slow, aborted or buggy call is reported.
+#: An *incident* is a call that was slow, was aborted, or hit a bug. It is reported for this many seconds.
 _INCIDENT_WINDOW_S: Final = 600.0
-#: A method that is slow for an unknown cause is reported from this many slow calls, if they are most of its calls.
+#: If a command is slow for an unknown cause, it is reported only if at least this many of its calls were slow, and
+#: if most of its calls were slow.
 _SLOW_CALLS_MIN: Final = 10
 
 
@@ -43,9 +47,9 @@ def restore(cluster: Cluster) -> Iterator[Finding]:
 def replicas(cluster: Cluster) -> Iterator[Finding]:
     """Report failed replicas, and threads that still run an aborted call."""
     failed = {peer_id: each["failure"] for peer_id, each in cluster.objects.items() if each["failure"] is not None}
-    is_total = len(failed) == len(cluster.members)
+    have_all_failed = len(failed) == len(cluster.members)
     for peer_id, failure in failed.items():
-        if is_total:
+        if have_all_failed:
             remedy = (
                 "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
                 "peers. If the failure returns, restore a backup, and keep the old data directories."
@@ -57,7 +61,7 @@ def replicas(cluster: Cluster) -> Iterator[Finding]:
             (peer_id,),
             f"The replica of {peer_id} has failed{cluster.quote(failure)}.",
             remedy,
-            blocks_writes=is_total,
+            blocks_writes=have_all_failed,
         )
     for peer_id, objects in cluster.objects.items():
         if count := objects["abandonedThreads"]:
@@ -73,6 +77,7 @@ def replicas(cluster: Cluster) -> Iterator[Finding]:
 
 def migrations(cluster: Cluster) -> Iterator[Finding]:
     """Report upgrades that have failed or are waiting, and code that is older than its data."""
+    # Both dicts map the name of an object to the IDs of the members that lack its new code.
     waiting: dict[str, list[str]] = {}
     outdated: dict[str, list[str]] = defaultdict(list)
     for peer_id, objects in cluster.objects.items():
@@ -86,7 +91,7 @@ def migrations(cluster: Cluster) -> Iterator[Finding]:
         waiting |= objects["waitingMigrations"]
         for name in objects["outdated"]:
             outdated[name].append(peer_id)
-    # A failed upgrade is not waiting, even if members that are down still lack the new code.
+    # Do not report a failed upgrade as waiting, too, even if members that are down still lack the new code.
     failed = {name for objects in cluster.objects.values() for name in objects["failedMigrations"]}
     for name, ids in waiting.items():
         if name in failed:
@@ -110,13 +115,16 @@ def migrations(cluster: Cluster) -> Iterator[Finding]:
 def commands(cluster: Cluster) -> Iterator[Finding]:
     """Report the latest bug, abort and slow call of each command."""
     # Each member counts the calls that it ran as leader, so a former leader has incidents too.
+    # The keys of both dicts are (command, kind of incident).
     latest: dict[tuple[str, str], Finding] = {}
     ages: dict[tuple[str, str], float] = {}
     for peer_id, objects in cluster.objects.items():
         for incident in objects["incidents"]:
             key = (incident["command"], incident["kind"])
             age = incident["ageSeconds"]
-            if age < ages.get(key, _INCIDENT_WINDOW_S):
+            # An incident must be within the window, and newer than the incident that it replaces.
+            age_limit = ages.get(key, _INCIDENT_WINDOW_S)
+            if age < age_limit:
                 finding = _incident(cluster, peer_id, incident)
                 if finding is not None:
                     latest[key] = finding
@@ -126,21 +134,24 @@ def commands(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
+    """Return the finding for an incident, or None if the incident is not worth reporting."""
     objects = cluster.objects[peer_id]
     name = incident["command"]
     kind = incident["kind"]
     detail = incident["detail"]
     count = objects["commands"][name][kind]
     calls = objects["commands"][name]["calls"]
-    often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
+    frequency = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
     if kind == "bugs":
         remedy = (
             f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
         )
-        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}{cluster.quote(detail)}.", remedy)
+        message = f"{name} hit a bug {frequency}{cluster.quote(detail)}."
+        return Finding("failing command", (peer_id,), message, remedy)
     if kind == "aborted":
         remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
-        return Finding("aborted command", (peer_id,), f"{name} exceeded its time limit of {detail} {often}.", remedy)
+        message = f"{name} exceeded its time limit of {detail} {frequency}."
+        return Finding("aborted command", (peer_id,), message, remedy)
     cause = objects["slowCommands"].get(name)
     if cause is not None:
         remedy = f"{cause[0].upper()}{cause[1:]}."
@@ -148,17 +159,20 @@ def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Fi
         return None  # A busy host makes any call slow now and then.
     else:
         remedy = "Move I/O and long computations out of it."
-    return Finding("slow command", (peer_id,), f"{name} was slow {often} ({detail}), and delays other calls.", remedy)
+    message = f"{name} was slow {frequency} ({detail}), and delays other calls."
+    return Finding("slow command", (peer_id,), message, remedy)
 
 
 def timers(cluster: Cluster) -> Iterator[Finding]:
     """Report one example for each command whose timers wait, are retried or have failed."""
     if (objects := cluster.leader_objects) is None:
         return
+    # The list is reversed so that the first timer of each state and command overwrites the later ones.
     examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
     for (state, name), timer in sorted(examples.items()):
         error = cluster.quote(timer["error"])
-        total = f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}"
+        count = objects[f"{state}Timers"]
+        total = f"{state.capitalize()} timers in total: {count:,}"
         if timer["error"] == NO_SPACE:
             message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
             remedy = "It runs as soon as there is space."
@@ -206,11 +220,17 @@ def quotas(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _job_queues(cluster: Cluster) -> Any:
+    """Return the leader's status of each job queue, by path. The result is empty if there is no leader."""
+    objects = cluster.leader_objects or {}
+    return objects.get("jobs", {})
+
+
 def describe_queues(cluster: Cluster) -> dict[str, str]:
-    """Return the backlog of each job queue, by its path."""
+    """Return a text with the numbers of jobs in each job queue, by the path of the queue."""
     descriptions = {}
     with contextlib.suppress(*STATUS_ERRORS):
-        for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+        for path, queue in _job_queues(cluster).items():
             ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
             parts = []
             for state, count in queue["counts"].items():
@@ -226,7 +246,7 @@ def describe_queues(cluster: Cluster) -> dict[str, str]:
 
 def jobs(cluster: Cluster) -> Iterator[Finding]:
     """Report jobs that are stuck, wait too long for a worker, or need an operator."""
-    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+    for path, queue in _job_queues(cluster).items():
         counts = queue["counts"]
         listing = f"zmqraft jobs list {cluster.option} --queue {path} --state"
         if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
@@ -279,12 +299,21 @@ def orphans(cluster: Cluster) -> Iterator[Finding]:
 
 
 def cluster_time(cluster: Cluster, typical_ahead_s: float) -> Iterator[Finding]:
-    """Report a cluster time that differs from the typical clock, which is ``typical_ahead_s`` ahead of this host's."""
+    """Report a cluster time, which commands see as ``self.now``, that differs from the median clock of the hosts.
+
+    Args:
+        cluster: The result of the probe.
+        typical_ahead_s: The seconds by which the median clock is ahead of this host's clock.
+
+    Yields:
+        At most one finding.
+    """
     if cluster.leader is None:
         return
     offset_from_leader = (cluster.leader_objects or {}).get("timeOffsetSeconds")
     if offset_from_leader is None:
         return
+    # The leader reports the offset from its own clock. Convert that to an offset from the median clock.
     offset = offset_from_leader + cluster.leader.peer.ahead_s - typical_ahead_s
     if abs(offset) > _TIME_OFFSET_MAX_S:
         if offset > 0:

@@ -1,6 +1,7 @@
 """The cluster probe behind ``zmqraft status``, ``doctor`` and the dashboard.
 
-It finds the members and queries each one, including zmq-raft peers. `zmqraft.monitor.checks` interprets the result.
+A probe finds the members and queries each one, including zmq-raft peers. Its result is a `Cluster`, which
+`zmqraft.monitor.checks` interprets.
 """
 
 from __future__ import annotations
@@ -24,6 +25,15 @@ class LeaderResponse(NamedTuple):
     log: LogInfo
 
 
+class _MembersReport(NamedTuple):
+    """The members according to one peer. The greatest report is the most reliable: a leader's, in the highest term."""
+
+    is_leader: bool
+    term: int
+    #: (ID, URL) pairs.
+    members: tuple[tuple[str, str], ...]
+
+
 @dataclass(frozen=True)
 class Cluster:
     """The state of a cluster at one point in time."""
@@ -44,12 +54,12 @@ class Cluster:
     is_public: bool = False
 
     def quote(self, detail: str) -> str:
-        """Return the end of a sentence that cites an error text or a file path, if the reader may see it."""
+        """Return the end of a sentence that cites an error text or a file path. With `is_public`, omit the detail."""
         return " (zmqraft doctor has the details)" if self.is_public else f": {detail}"
 
     @cached_property
     def reachable(self) -> list[PeerResponse]:
-        """The responding peers of this cluster. zmq-raft peers match any cluster."""
+        """The responding peers of this cluster. This includes all zmq-raft peers, because they have no cluster ID."""
         return [peer for peer in self.peers if peer.config and peer.cluster_id in (None, self.id)]
 
     @cached_property
@@ -64,13 +74,17 @@ class Cluster:
 
     @cached_property
     def aliases(self) -> dict[str, str]:
-        """The URLs, by ID, at which members have responded although they have other addresses, as through a tunnel."""
-        return {
-            peer.id: peer.url
-            for peer in self.up
-            if peer.status.get("url") == self.members[peer.id]
-            and split_key(peer.url)[0] != split_key(peer.status["url"])[0]
-        }
+        """The URLs, by ID, of the members that were reached at an address other than their own, such as a tunnel."""
+        aliases = {}
+        for peer in self.up:
+            own_url = self.members[peer.id]
+            if peer.status.get("url") != own_url:
+                continue  # The peer and the cluster do not agree on the peer's own address.
+            queried_address, _ = split_key(peer.url)
+            own_address, _ = split_key(own_url)
+            if queried_address != own_address:
+                aliases[peer.id] = peer.url
+        return aliases
 
     @cached_property
     def unadmitted(self) -> list[PeerResponse]:
@@ -95,7 +109,8 @@ class Cluster:
     @property
     def restore_wait(self) -> str | None:
         """Why the leader of a restored cluster serves no requests yet, or None."""
-        return (self.leader_objects or {}).get("restoreWaitsFor")
+        objects = self.leader_objects or {}
+        return objects.get("restoreWaitsFor")
 
     @property
     def quorum(self) -> int:
@@ -121,7 +136,7 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
         The cluster that most of the seeds belong to.
     """
     started_at = time.monotonic()
-    urls = [*dict.fromkeys(seeds)]
+    urls = list(dict.fromkeys(seeds))  # Removes duplicates, and keeps the order.
     responses = query_all(urls, query)
     cluster_id, members = _find_members(responses)
     ids = {url: peer_id for peer_id, url in (*known.items(), *members.items())}
@@ -129,34 +144,45 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
     def name_of(peer: PeerResponse) -> str:
         """Return the ID of a peer, or its address if it is in another cluster and has the ID of a member."""
         is_namesake = peer.cluster_id not in (None, cluster_id) and peer.id in members
-        return ids.get(peer.url, split_key(peer.url)[0] if is_namesake else peer.id)
+        if peer.url in ids:
+            return ids[peer.url]
+        return split_key(peer.url)[0] if is_namesake else peer.id
 
     found = {name_of(peer) for peer in responses if peer.config}
-    responses += query_all([url for name, url in members.items() if name not in found and url not in urls], query)
-    # A peer can have several URLs, such as an outdated one in a file. The one that responds takes precedence.
-    peers = {name_of(peer): peer for peer in sorted(responses, key=lambda peer: peer.config is not None)}
-    members = members or dict(known) or {name: peer.url for name, peer in peers.items()}
-    # A file may still list peers that were removed and stopped.
-    names = [name for name in sorted(peers) if peers[name].config or name in members or name not in known]
-    return Cluster([replace(peers[name], id=name) for name in names], members, cluster_id, started_at)
+    remaining_urls = [url for name, url in members.items() if name not in found and url not in urls]
+    responses += query_all(remaining_urls, query)
+    # A peer can have several URLs, such as an outdated one in a file. Sort the successful responses last, so that
+    # they overwrite the failed ones.
+    responses.sort(key=lambda peer: peer.config is not None)
+    peers = {name_of(peer): peer for peer in responses}
+    if not members:
+        # No peer has responded. Presume that the known peers are the members, or else the queried peers.
+        members = dict(known) or {name: peer.url for name, peer in peers.items()}
+    listed = []
+    for name in sorted(peers):
+        # A configuration file may still list a peer that was removed and stopped. Leave such a peer out.
+        is_removed = name in known and name not in members
+        if peers[name].config or not is_removed:
+            listed.append(replace(peers[name], id=name))
+    return Cluster(listed, members, cluster_id, started_at)
 
 
 def _find_members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
     """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
-    # The (is leader, term, members) that each peer reports, by cluster ID.
-    clusters: dict[str | None, list[tuple[bool, int, tuple[tuple[str, str], ...]]]] = defaultdict(list)
+    # The reports of the peers, and the highest last index among those peers, by cluster ID.
+    clusters: dict[str | None, list[_MembersReport]] = defaultdict(list)
     last_indexes: dict[str | None, int] = defaultdict(int)
     for response in responses:
         if response.config is not None and response.log is not None:
-            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
+            report = _MembersReport(response.log.is_leader, response.log.term, response.config.peers)
+            clusters[response.cluster_id].append(report)
             last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
     # zmq-raft peers have no cluster ID, so they match any cluster.
     unknown = clusters.pop(None, [])
-    # A peer that has started a new cluster must not outvote the only peer with data.
+    # In a tie, the cluster with the longest log wins, so that a peer that has just started a new cluster does not
+    # outvote the only peer with data.
     cluster_id = max(clusters, key=lambda each: (len(clusters[each]), last_indexes[each]), default=None)
     reports = clusters.get(cluster_id, []) + unknown
     if not reports:
         return None, {}
-    # Trust a leader before a follower, and then the highest term.
-    _, _, members = max(reports)
-    return cluster_id, dict(members)
+    return cluster_id, dict(max(reports).members)

@@ -45,21 +45,26 @@ def _close_inherited() -> None:
 
 
 def _filter_record(record: logging.LogRecord) -> bool:
-    """Keep only the warnings of the monitor's thread, and queue them, so that logging cannot block the probes."""
+    """Drop the log records of the monitor's thread that are below WARNING, and queue the others."""
+    # The logging thread writes the queued records, so that a blocked log handler cannot block the health checks.
     if record.threadName != _THREAD_NAME:
         return True
-    return record.levelno >= logging.WARNING and LOG_QUEUE.defer(logging.getLogger(record.name), record)
+    if record.levelno < logging.WARNING:
+        return False
+    return LOG_QUEUE.defer(logging.getLogger(record.name), record)
 
 
 call_after_fork(_close_inherited)
-# uvicorn's own options for this are global, and would also silence an application that runs in uvicorn.
+# Use a filter rather than uvicorn's logging options. Those options are global, so they would also silence an
+# application that runs in uvicorn.
 for _name in ("uvicorn.error", "uvicorn.access", "asyncio"):
     logging.getLogger(_name).addFilter(_filter_record)
 
 
 def _limited_protocol() -> type[asyncio.Protocol]:
-    """Return an HTTP protocol class that evicts the oldest connection at the limit."""
-    # uvicorn's own limit would reject health checks, and never closes an idle connection that has sent nothing.
+    """Return an HTTP protocol class that closes the oldest connection when there are too many."""
+    # uvicorn's own limit rejects new connections, including health checks. And uvicorn never closes a connection
+    # that has sent nothing, so idle connections could occupy all places.
     transports: list[asyncio.Transport] = []
 
     class Limited(H11Protocol):
@@ -85,22 +90,27 @@ def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 
 def _check_host(app: ASGIApp, public_host: str, bind_host: str) -> ASGIApp:
-    """Refuse requests for unknown host names, through which a web page could read the monitor (DNS rebinding)."""
-    # "" allows requests without a Host header, which never come from a browser.
+    """Wrap an application so that it refuses requests for unknown host names, which prevents DNS rebinding."""
+    # In DNS rebinding, a web page points its own host name at the monitor's address, in order to read the monitor.
+    # The name "" allows requests without a Host header, which never come from a browser.
     names = {"", "localhost", *(host.lower().removesuffix(".") for host in (public_host, bind_host))}
     address = _ip_address(bind_host)
     is_loopback = bind_host == "localhost" if address is None else address.is_loopback
-    # Probes and remote scrapers use whatever name their service discovery has.
+    # These paths accept any host name, because health probes and remote scrapers use the name from their service
+    # discovery. A monitor on a loopback address has no remote scrapers.
     open_paths = {"/livez", "/readyz"} if is_loopback else {"/livez", "/readyz", "/metrics"}
     refusal = "unknown host name; use the monitor's IP address, or set www or webmonitor.host to this name\n"
 
     async def checked(scope: Scope, receive: Receive, send: Send) -> None:
-        host = re.sub(r"\.?(:\d*)?$", "", Headers(scope=scope).get("host", "").lower())
-        is_allowed = scope["path"] in open_paths or host in names or _ip_address(host) is not None
-        if is_allowed:
+        header = Headers(scope=scope).get("host", "").lower()
+        # Remove the port, and the final dot of a fully qualified name.
+        host = re.sub(r"\.?(:\d*)?$", "", header)
+        is_trusted_host = host in names or _ip_address(host) is not None
+        if is_trusted_host or scope["path"] in open_paths:
             await app(scope, receive, send)
         else:
-            await PlainTextResponse(refusal, 403)(scope, receive, send)
+            response = PlainTextResponse(refusal, status_code=403)
+            await response(scope, receive, send)
 
     return checked
 
@@ -111,7 +121,7 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
 
     Args:
         settings: The address and TLS settings.
-        get_source: Returns the source for the current peer.
+        get_source: Returns the `PeerHealth` of the current peer.
 
     Raises:
         ConfigurationError: The address cannot be bound, or the TLS settings are invalid.
@@ -157,5 +167,6 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
 
 
 def _listen(host: str, port: int) -> socket.socket:
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+    candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    family, _, _, _, address = candidates[0]
     return socket.create_server((str(address[0]), port), family=family)

@@ -1,4 +1,7 @@
-"""The status and health of a peer in this process."""
+"""The status and health of a peer in this process.
+
+The web monitor and the metrics get all of their data from a `PeerHealth`, which they call their *source*.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import PeerProperties, ZmqRaft, threaded_peer
 from zmqraft.utils.monitor import STATUS_ERRORS, PeerResponse, query_peer
 
-#: Stall time of the peer's loop after which the liveness check fails, in seconds.
+#: The liveness check fails if the peer's thread has not answered a status request for this many seconds.
 _STALL_TIMEOUT_S: Final = 10.0
 NO_LEADER: Final = "no leader is known; a quorum may be unavailable"
 
@@ -26,7 +29,7 @@ NO_LEADER: Final = "no leader is known; a quorum may be unavailable"
 class PeerHealth:
     """Reports the status and health of a `ZmqRaft`. Methods may block for up to a second.
 
-    `zmqraft.replicated.node.hosting.NodeSource` adds the replicated objects.
+    The subclass `zmqraft.replicated.node.hosting.NodeHealth` also covers replicated objects.
 
     Args:
         get_raft: Returns the peer, or None while it is starting.
@@ -40,7 +43,7 @@ class PeerHealth:
         self._lock = threading.Lock()
         # The members in the last status received.
         self._members: dict[str, str] = {}
-        # The latest request to the peer's thread for the liveness check, and its start time.
+        # The liveness check's latest status request to the peer's thread, and the monotonic time at which it was sent.
         self._ping: tuple[Future[dict[str, Any]], float] | None = None
 
     @property
@@ -72,7 +75,8 @@ class PeerHealth:
         with contextlib.suppress(ZmqRaftError, *STATUS_ERRORS):
             status = self.status()
             if "peers" in status:
-                members = self._link_urls({status["id"]: status["url"], **dict(status["peers"])})
+                urls = {status["id"]: status["url"], **dict(status["peers"])}
+                members = self._link_urls(urls)
                 self._members = dict(sorted(members.items()))
         return self._members
 
@@ -83,9 +87,11 @@ class PeerHealth:
 
         def query(url: str) -> PeerResponse:
             local_url, options = self._client_arguments(ids.get(url, ""), url)
-            return replace(query_peer(local_url, timeout, fail_fast=True, **options), url=url)
+            response = query_peer(local_url, timeout, fail_fast=True, **options)
+            # The probe identifies a response by the URL that it has asked for, which may not be the local URL.
+            return replace(response, url=url)
 
-        return probe_cluster(ids, members, query)
+        return probe_cluster(seeds=ids.keys(), known=members, query=query)
 
     def status(self) -> dict[str, Any]:
         """Fetch the status.
@@ -109,8 +115,10 @@ class PeerHealth:
         if (raft := self._get_raft()) is None:
             return None
         if raft.state in ("closed", "failed"):
-            return "the peer has stopped" + ("" if raft.error is None else see_log(raft.error))
+            cause = "" if raft.error is None else see_log(raft.error)
+            return f"the peer has stopped{cause}"
         now = time.monotonic()
+        # This check never waits for the peer. It keeps one request pending, and measures the age of that request.
         with self._lock:
             if self._ping is None or self._ping[0].done():
                 self._ping = (raft.status(), now)
@@ -127,7 +135,7 @@ class PeerHealth:
         return self.liveness_error() or self._catch_up_error(raft)
 
     def _catch_up_error(self, raft: ZmqRaft) -> str | None:
-        """Return None if the peer may vote, and has applied everything committed before this call."""
+        """Return why the peer has not caught up, or None if it may vote and has applied all committed entries."""
         if raft.leader_id is None:
             return NO_LEADER
         if not raft.is_admitted:
@@ -144,7 +152,7 @@ class PeerHealth:
 
 
 class Monitored(Protocol):
-    """A peer of a higher layer: a blocking or asyncio ``Peer`` or ``Observer``."""
+    """A blocking or asyncio ``Peer`` or ``Observer``. This module cannot import them, as they are in a higher layer."""
 
     def _monitor_source(self) -> PeerHealth: ...
 
@@ -156,8 +164,9 @@ def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
     raft = threaded_peer(peer)
 
     def get_raft() -> ZmqRaft | None:
-        # The state is also "closed" before the start, which must not fail the liveness check.
-        if raft.state == "closed" and not raft.wait_closed(0):
+        # A peer that has not been started yet also has the state "closed". Report such a peer as starting, so that
+        # the liveness check passes.
+        if raft.state == "closed" and not raft.wait_closed(timeout=0):
             return None
         return raft
 
@@ -165,5 +174,8 @@ def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
 
 
 def see_log(error: BaseException | None) -> str:
-    """Name an exception without its message, which may quote application data. Health checks have no login."""
+    """Return the end of a sentence that names the type of an exception, and refers to the log.
+
+    The exception's message is left out, because it may quote application data, and health checks have no login.
+    """
     return f" with {type(error).__name__}; see its log"

@@ -23,13 +23,15 @@ __all__ = ["NO_RESPONSE", "REPAIRING", "PeerResponse", "query_peers"]
 NO_RESPONSE = "no response"
 #: `PeerResponse.error` of a peer that takes no part in the cluster until it has repaired corrupt entries.
 REPAIRING = "repairing its log"
-#: The failures that a busy peer cannot cause, so that there is no point in waiting for it.
+#: A peer that is merely busy cannot cause these connection failures, so there is no point in waiting after one.
 _CONCLUSIVE = (Failure.UNRESOLVED, Failure.REFUSED, Failure.TIMED_OUT, Failure.KEYS_NEEDED, Failure.NO_KEYS)
 #: Seconds between checks of a connection.
 _CHECK_INTERVAL = 0.02
-#: What reading the status of another version of zmqraft may raise, because a field is missing or has another type.
+#: The exceptions that code can raise when it reads the status of a peer with another version of zmqraft, in which a
+#: field may be missing or have another type.
 STATUS_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
-#: The types of the fields that identify a peer, or that are used everywhere. Readers may rely on them, if they exist.
+#: The types of the *core fields* of a status, which identify a peer or are used everywhere. `clean_status` removes a
+#: core field that has another type, so other code needs to check only whether the field exists.
 _CORE_TYPES: dict[str, type | tuple[type, ...]] = {
     "id": str,
     "url": str,
@@ -46,14 +48,16 @@ class PeerResponse:
     """The state that one peer reports.
 
     Attributes:
-        id: Its ID, or its address if the ID is unknown.
+        id: The peer's ID, or its address if the ID is unknown.
         url: The URL that was queried.
-        config: Its members and its leader. None after an error.
-        log: Its log indexes. None after an error.
-        error: Why the query failed, or "".
-        problem: The diagnosis of the connection, if there was no response, or what a repair waits for.
+        config: The members and the leader, according to the peer. None after an error.
+        log: The peer's log indexes. None after an error.
+        error: Why the query failed, or "" if it succeeded.
+        problem: If there was no response, the diagnosis of the connection. If the peer is repairing its log, what the
+            repair waits for.
         status: See docs/monitoring.md, "Status". Empty after an error, and for a zmq-raft peer.
-        ahead_s: Offset of its wall clock from the local one, in seconds. 0 if within the round-trip time.
+        ahead_s: The seconds by which the peer's wall clock is ahead of the local clock, or negative if it is behind. 0
+            if the round-trip time can explain the difference.
     """
 
     id: str
@@ -94,17 +98,18 @@ def query_peers(
         ConfigurationError: A URL is invalid.
     """
     query = partial(query_peer, timeout=timeout, secret=secret, keys=keys)
-    return {peer.url: peer for peer in query_all([urls] if isinstance(urls, str) else [*urls], query)}
+    url_list = [urls] if isinstance(urls, str) else list(urls)
+    return {peer.url: peer for peer in query_all(url_list, query)}
 
 
 def query_all(urls: list[str], query: Callable[[str], PeerResponse]) -> list[PeerResponse]:
     """Call ``query`` for all URLs concurrently."""
-    with futures.ThreadPoolExecutor(len(urls) or 1) as executor:
+    with futures.ThreadPoolExecutor(max_workers=max(len(urls), 1)) as executor:
         return [*executor.map(query, urls)]
 
 
 def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: Any) -> PeerResponse:
-    """Query one peer over a new connection, with these client options.
+    """Query one peer over a new connection, passing ``options`` to the client.
 
     With ``fail_fast``, do not wait for a peer that is evidently down, and leave it to the caller to log the reason.
 
@@ -113,21 +118,25 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     """
     address = split_key(url)[0]
     if fail_fast:
-        # Reconnect only after `timeout`, because that discards the diagnosis. `rpc_timeout` must be finite.
+        # The client reconnects after `rpc_timeout`, which discards the diagnosis of the connection. So `rpc_timeout`
+        # must be longer than `timeout`. It must also be finite.
         options["rpc_timeout"] = min(2 * timeout, 3600.0)
     client_class = _FailFastClient if fail_fast else ZmqRaftPeerClient
     with client_class(url, idle_timeout=timeout, **options) as client:
         try:
             config = client.request_config()
-            # zmq-raft peers report no cluster id, and would ignore the status request.
-            _, _, _, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, False)
+            # Only a zmqraft peer replies with a cluster id. A zmq-raft peer would ignore the status request below.
+            is_peer = False
+            _is_leader, _leader_id, _peers, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, is_peer)
             if cluster_id is None:
                 return PeerResponse(address, url, config, client.request_log_info())
             sent_at = time.time()
             status = clean_status(*client.request(Protocols.PEER_STATUS))
             clock = status.get("clock", sent_at)
-            # Any reading between the request and its response counts as no offset.
-            ahead_s = max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
+            received_at = time.time()
+            # The peer has read its clock at some time between the request and the response. So only a reading after
+            # `received_at` or before `sent_at` shows an offset.
+            ahead_s = max(clock - received_at, 0.0) + min(clock - sent_at, 0.0)
             if "repair" in status:
                 return PeerResponse(address, url, error=REPAIRING, problem=status["repair"])
             log = client.request_log_info()
@@ -142,7 +151,11 @@ def clean_status(status: object) -> dict[str, Any]:
     """Return the status of any version of zmqraft, without the core fields that have an unexpected type."""
     if not isinstance(status, dict):
         return {}
-    return {name: value for name, value in status.items() if isinstance(value, _CORE_TYPES.get(name, object))}
+    cleaned = {}
+    for name, value in status.items():
+        if name not in _CORE_TYPES or isinstance(value, _CORE_TYPES[name]):
+            cleaned[name] = value
+    return cleaned
 
 
 class _FailFastClient(ZmqRaftPeerClient):
@@ -156,11 +169,12 @@ class _FailFastClient(ZmqRaftPeerClient):
                 return dealer.explain(dealer.diagnose())
             return None
 
-        # The driver's own diagnosis would log a warning.
+        # Replace the driver's own diagnosis, which would log a warning. The caller reports the problem instead.
         self._session.diagnose = diagnose
         response: futures.Future[ClusterInfo] = self._send(ClusterInfoRequest(self._secret), timeout)
-        while not futures.wait([response], _CHECK_INTERVAL).done:
-            if (connection := driver.dealer) is not None and connection.failure in _CONCLUSIVE:
+        while not futures.wait([response], timeout=_CHECK_INTERVAL).done:
+            connection = driver.dealer
+            if connection is not None and connection.failure in _CONCLUSIVE:
                 error = RequestTimeoutError(NO_RESPONSE)
                 error.problem = connection.explain(connection.diagnose())
                 raise error

@@ -39,12 +39,16 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
         return ()
     ranges: list[tuple[int, int]] = []
     for text in map(str.strip, value.split(",")):
-        # Text that does not match fails the range check.
+        # If the text does not match, these zeros make the range check below fail.
         first = 0
         last = 0
         if match := _RANGE.fullmatch(text):
-            first = int(match["only"] or match["first"] or 1)
-            last = int(match["only"] or match["last"] or INTEGER_MAX)
+            if match["only"]:
+                first = int(match["only"])
+                last = first
+            else:
+                first = int(match["first"] or 1)
+                last = int(match["last"] or INTEGER_MAX)
         if not 1 <= first <= last <= INTEGER_MAX:
             raise click.BadParameter(
                 f"{shown(text)} is not a range of indexes such as 100:110, 1000:, :50 or 7", ctx, param
@@ -52,11 +56,13 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
         ranges.append((first, last))
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
-        if merged and first <= merged[-1][1] + 1:
+        if merged:
             previous_first, previous_last = merged[-1]
-            merged[-1] = (previous_first, max(last, previous_last))
-        else:
-            merged.append((first, last))
+            # Extend the previous range if this one overlaps it or follows it directly.
+            if first <= previous_last + 1:
+                merged[-1] = (previous_first, max(last, previous_last))
+                continue
+        merged.append((first, last))
     return tuple(merged)
 
 
@@ -109,7 +115,9 @@ class _Dumper:
 
     def __init__(self, data_format: str, as_json: bool) -> None:
         self.output = Output()
+        #: The exit status of the command.
         self.status = 0
+        #: The requested ranges in which `dump_log` has found no entries.
         self.empty_ranges: list[tuple[int, int]] = []
         self._format = data_format
         self._as_json = as_json
@@ -125,7 +133,8 @@ class _Dumper:
             opened = [self._open(data_file, stack) for data_file in files]
             index_files = [file for file in opened if file is not None]
             if (newest := newest_with_entries(index_files)) is not None:
-                # The files are opened through an overlay, so the repair changes nothing on disk.
+                # Drop a write that a crash has interrupted, as the peer would at its start. This changes nothing on
+                # disk, because the files are opened through an overlay that keeps all writes in memory.
                 for repair in repair_tail(newest):
                     notice(f"{newest.path}: torn: {repair}")
             for first, last in ranges:
@@ -139,14 +148,15 @@ class _Dumper:
                 if not found:
                     self.empty_ranges.append((first, last))
 
-    def _open(self, path: DataFile, stack: contextlib.ExitStack) -> IndexFile | None:
+    def _open(self, data_file: DataFile, stack: contextlib.ExitStack) -> IndexFile | None:
+        """Open a log file until ``stack`` is closed. If it is too corrupt to open, report that and return None."""
         try:
-            file = IndexFile.open(path.path, fs=OverlayFileSystem(OS_FILE_SYSTEM), tolerant=True)
+            file = IndexFile.open(data_file.path, fs=OverlayFileSystem(OS_FILE_SYSTEM), tolerant=True)
         except CorruptionError as error:
             self.report_error(str(error))
             return None
         stack.callback(file.close)
-        # A log can have many files, so release each file's descriptor and table until the file is read.
+        # A log can have many files, so release each file's descriptor and table of entries until it is read.
         file.release()
         if file.table_error is not None:
             self.report_error(str(file.table_error))
@@ -162,7 +172,7 @@ class _Dumper:
             else:
                 for entry in found:
                     # ``slot`` is None if the entries were verified against stored checksums.
-                    self._write_entry(entry, slot is None)
+                    self._write_entry(entry, verified=slot is None)
         file.release()
 
     def _write_entry(self, entry: LogEntry, verified: bool) -> None:
@@ -197,14 +207,15 @@ class _Dumper:
             for offset in range(0, snapshot.size, _SNAPSHOT_READ_SIZE):
                 data = snapshot.read(offset, _SNAPSHOT_READ_SIZE)
                 if self._as_json:
-                    # A chunk may end in the middle of a character.
+                    # Never use text, because a chunk may end in the middle of a character.
                     encoding = "base64" if self._format == "raw" else "hex"
                     self.output.json({"offset": offset, **encode_data(data, encoding)})
                 elif self._format == "raw":
                     self.output.write(data)
                 else:
                     self.output.write(data.hex().encode())
-            if snapshot.size and not self._as_json and self._format == "hex":
+            is_hex_line = self._format == "hex" and not self._as_json
+            if is_hex_line and snapshot.size > 0:
                 self.output.write(b"\n")
 
     def dump_state(self, path: str) -> None:

@@ -35,7 +35,7 @@ _COLUMNS = {
     "data bytes": "dataSize",
     "file bytes": "fileSize",
 }
-# Help texts. The backspace stops click from rewrapping them.
+# The epilogs of the help texts. The leading \b is click's marker for a paragraph that must not be rewrapped.
 _INSPECT_STATES = """\b
 File states:
   ok, closed  intact
@@ -53,7 +53,13 @@ File states:
   torn     has a partial write or minor damage; the next start repairs it
   bad      corrupt; the exit status is 1"""
 
-path_argument = click.argument("path", type=click.Path(exists=True), callback=lambda _, __, path: str(PurePath(path)))
+
+def _normalize_path(ctx: click.Context, param: click.Parameter, path: str) -> str:
+    """Remove redundant parts, such as a trailing slash."""
+    return str(PurePath(path))
+
+
+path_argument = click.argument("path", type=click.Path(exists=True), callback=_normalize_path)
 
 
 def _lock_holder(path: str) -> int | None:
@@ -76,10 +82,12 @@ def inspect(path: str, as_json: bool) -> int:
     verify' checks all data.
     """
     kind = detect_kind(OS_FILE_SYSTEM, path)
-    files = [
-        _file_record(file.path, file.kind, inspect_file(OS_FILE_SYSTEM, file))
-        for file in data_files(OS_FILE_SYSTEM, path)
-    ]
+    # A *record* is a dict with the JSON fields of one line of output.
+    files = []
+    for file in data_files(OS_FILE_SYSTEM, path):
+        info = inspect_file(OS_FILE_SYSTEM, file)
+        files.append(_file_record(file.path, file.kind, info))
+    # The log consists of index files. They get a summary and a table, unless PATH is a single index file.
     log_files = []
     if kind is not PathKind.INDEX:
         log_files = [record for record in files if record["kind"] == PathKind.INDEX.value]
@@ -87,18 +95,22 @@ def inspect(path: str, as_json: bool) -> int:
     if kind is PathKind.DATA:
         summaries.append({"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)})
     if log_files:
-        summaries.append(_log_record(path if kind is PathKind.LOG else f"{path}/log", log_files))
+        log_path = path if kind is PathKind.LOG else f"{path}/log"
+        summaries.append(_log_record(log_path, log_files))
     output = Output()
     for record in (*summaries, *files):
         if as_json:
             output.json(record)
-        # A log can have many files, so intact files appear only in the table.
-        elif not (log_files and record["kind"] == PathKind.INDEX.value) or "error" in record:
+            continue
+        # A log can have many files, so intact log files appear only in the table.
+        is_log_file = bool(log_files) and record["kind"] == PathKind.INDEX.value
+        if not is_log_file or "error" in record:
             _print_record(output, record)
     if log_files and not as_json:
         output.line("")
         _print_table(output, path, files)
-    return int(any("error" in record for record in files))
+    is_corrupt = any("error" in record for record in files)
+    return 1 if is_corrupt else 0
 
 
 def _print_record(output: Output, record: dict[str, Any]) -> None:
@@ -126,11 +138,13 @@ def _file_record(path: str, kind: PathKind, info: FileInfo) -> dict[str, Any]:
         record["state"] = "torn"
     elif record.get("changedByOthers"):
         record["state"] = "changed"
+    # ``info.values`` may already have a more specific state, such as "open".
     record.setdefault("state", "ok")
     return record
 
 
 def _log_record(path: str, files: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the summary of a log, given the records of its files in the order of their indexes."""
     record = {"path": path, "kind": PathKind.LOG.value, "files": len(files)}
     if readable := [file for file in files if "firstIndex" in file]:
         record |= {

@@ -69,7 +69,8 @@ def move(settings: Settings, force: bool) -> None:
     """Let a stopped peer start at a new address.
 
     Confirms that the peer has moved to its address in the configuration file, and will never run at the old one again.
-    Refuses while the old address of a member that moves accepts connections. Requires keys.
+    The command first checks the old address of each member that is moving, and refuses if a process is still listening
+    there. Requires an encrypted cluster.
 
     Never use this on a copy, as for staging: its clients could write to the original cluster. Use 'zmqraft backup' and
     'zmqraft restore --copy' for that.
@@ -101,12 +102,16 @@ def recover(settings: Settings, yes: bool, as_json: bool) -> None:
     This is a last resort for when a majority of the members is permanently lost. Entries that only the lost peers had
     are gone, even if they were acknowledged.
 
-    If several peers survive, choose the peer with the highest last term, then the longest log. It becomes the only
-    member, and adds the configured peers that start with empty directories. The cluster gets a new ID, so it rejects
-    peers with their old data. zmq-raft has no such ID, so if it founded the cluster or runs in it, first set a new
-    secret in the configuration.
+    If several peers survive, run this command on the peer with the highest last term, and among those on the peer with
+    the longest log. That peer becomes the only member. Then start the other configured peers with empty data
+    directories, and they are added automatically.
 
-    Also repairs a snapshot that rejects all request IDs because it was taken while the clocks were ahead.
+    The new cluster gets a new ID, so it rejects peers that still have their old data. Node's zmq-raft has no cluster
+    IDs. If the old cluster was founded by zmq-raft, or has zmq-raft members, first set a new secret in the
+    configuration.
+
+    A snapshot that was taken while the clocks were ahead makes the cluster reject all request IDs. This command also
+    repairs such a snapshot.
 
     Every file is backed up before it is changed, and the paths of the backups are printed. Copy a snapshot's backup
     elsewhere to keep it: by default, the next start deletes old snapshots.
@@ -150,12 +155,14 @@ def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
 
 
 def _warning(plan: RecoveryPlan) -> str:
-    old = plan.old.old
-    before = describe_peers(plan.old.peers)
-    if old is None:
-        members = f"The members are {before}."
+    """Return the text that describes a recovery and its risks."""
+    configuration = plan.old
+    current = describe_peers(configuration.peers)
+    # `ClusterConfiguration.old` is set only while a membership change is in progress.
+    if configuration.old is None:
+        members = f"The members are {current}."
     else:
-        members = f"The members are changing from {describe_peers(old)} to {before}."
+        members = f"The members are changing from {describe_peers(configuration.old)} to {current}."
     if plan.commit_index < plan.last_index:
         entries = f"Entries above {plan.commit_index}" if plan.commit_index else "Some entries"
         commit_risk = f" - {entries} may never have been committed. From now on, they count as committed."
@@ -176,7 +183,7 @@ def _warning(plan: RecoveryPlan) -> str:
             " - The old cluster has no ID, so its members could overwrite the new one if they return with their data. "
             "To prevent that, set a new secret in the configuration, and run this command again."
         )
-    if plan.peer_id not in plan.old:
+    if plan.peer_id not in configuration:
         lines.append(f" - {plan.peer_id!r} is not a member, so its log may be far behind.")
     if plan.skewed_snapshots:
         lines.append(
@@ -184,4 +191,6 @@ def _warning(plan: RecoveryPlan) -> str:
             "check this host's clock. Old updates with later IDs could be applied twice if they are retried."
         )
     lines.append("The only member:")
-    return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.new.peers)])
+    for peer_id, url in plan.new.peers:
+        lines.append(f"   {peer_id}  {url}")
+    return "\n".join(lines)

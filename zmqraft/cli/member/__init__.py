@@ -1,4 +1,9 @@
-"""``zmqraft member``: list and change the members of a cluster."""
+"""``zmqraft member``: list and change the members of a cluster.
+
+Each command that changes the members defines an *edit*: a function from the current members to the new members.
+`_change` checks that the result leaves a quorum available, and then commits it. A *spare* is a peer that the
+configuration file lists under ``spares``, so that it can be added later by its ID.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ from zmqraft.server.config.settings import PeerAddress
 from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
 
 _POLL_INTERVAL_S = 0.05
-#: Maximum lag at which a new member counts as available, in entries.
+#: A new member counts as available only if its log is at most this many entries behind the leader's.
 _LAG_MAX = 10_000
 #: Timeout of the first probe, in seconds. Unresponsive peers are probed again only if they affect the outcome.
 _PROBE_TIMEOUT_S = 1.0
@@ -50,7 +55,9 @@ def list_members(cluster: ClusterAddress, as_json: bool) -> None:
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     dry_run = click.option("-n", "--dry-run", is_flag=True, help="Validate and show the change without applying it.")
     force = click.option("--force", is_flag=True, help="Skip the quorum check.")
-    return dry_run(force(json_option(cluster_options(command))))
+    for decorator in (cluster_options, json_option, force, dry_run):
+        command = decorator(command)
+    return command
 
 
 @member.command()
@@ -108,8 +115,11 @@ def update(cluster: ClusterAddress, **options: bool) -> None:
     urls = {peer.id: peer.url for peer in cluster.configured_peers + cluster.spares}
     if not urls:
         raise click.UsageError("a configuration file is required; pass one with -c")
-    edit = _only_once(lambda members: tuple((name, urls.get(name, url)) for name, url in members))
-    _change(cluster, edit, **options)
+
+    def use_configured_urls(members: Peers) -> Peers:
+        return tuple((peer_id, urls.get(peer_id, url)) for peer_id, url in members)
+
+    _change(cluster, _only_once(use_configured_urls), **options)
 
 
 @member.command()
@@ -129,8 +139,9 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
         for name in (target, source):
             if name is not None:
                 check_member(name, dict(info.peers))
-        if source in (None, old):
-            info = dataclasses.replace(info, leader_id=client.transfer_leadership(target))
+        if source is None or source == old:
+            new = client.transfer_leadership(target)
+            info = dataclasses.replace(info, leader_id=new)
     _print_members(as_json, info)
     if info.leader_id == old:
         notice(f"nothing to do: {old} is the leader")
@@ -139,15 +150,18 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
 
 
 def _routes(cluster: ClusterAddress, members: dict[str, str]) -> dict[str, str]:
-    """Return the URLs at which this host reaches the members. Through a tunnel, their own URLs lead nowhere."""
+    """Return the URLs at which this host reaches the members. These may be the URLs of tunnels."""
     if set(cluster.urls) <= set(members.values()):
         return members
-    aliases = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout)).probe().aliases
+    # The user has given a URL that no member has. Find out which member, if any, responds there.
+    impatient = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout))
+    aliases = impatient.probe().aliases
     return {name: aliases.get(name, url) for name, url in members.items()}
 
 
 def _only_once(edit: Callable[[Peers], Peers]) -> Callable[[Peers], Peers]:
-    """Guard an edit that overwrites the members. Repeating it after a concurrent change would undo that change."""
+    """Wrap an edit that overwrites all members, so that a second call raises RequestError."""
+    # `_commit` repeats an edit after a concurrent change. An edit that overwrites the members would undo that change.
     is_used = False
 
     def guarded(members: Peers) -> Peers:
@@ -166,7 +180,9 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
         current = client.request_config()
 
         def plan(members: Peers) -> tuple[MemberChange, dict[str, str]]:
-            change = _resolve_ids(MemberChange(members, edit(members)), cluster)
+            """Return the validated change, and the result of `_probe`, which is empty if the probe was skipped."""
+            change = MemberChange(members, edit(members))
+            change = _resolve_ids(change, cluster)
             _check_addresses(change, cluster)
             if force and not dry_run:
                 return change, {}
@@ -177,13 +193,18 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
                     raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
             return change, problems
 
+        def plan_change(members: Peers) -> MemberChange:
+            change, _ = plan(members)
+            return change
+
         if dry_run:
-            _print_plan(as_json, current.leader_id, *plan(current.peers))
+            change, problems = plan(current.peers)
+            _print_plan(as_json, current.leader_id, change, problems)
             return
-        change, index = _commit(client, lambda members: plan(members)[0], cluster.timeout)
+        change, index = _commit(client, plan_change, cluster.timeout)
     if change.moved:
-        # Do not wait: a member with a new key is unreachable until it restarts.
-        result = ClusterInfo(False, current.leader_id, change.after)
+        # Do not wait for a leader: a member with a new key is unreachable until it restarts.
+        result = ClusterInfo(is_leader=False, leader_id=current.leader_id, peers=change.after)
     else:
         result = _wait_for_leader(change.after, index, cluster)
     _print_members(as_json, result, added=change.added, removed=change.removed, index=index)
@@ -192,21 +213,22 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
 
 
 def _absent_spare(change: MemberChange, problems: Mapping[str, str], cluster: ClusterAddress) -> str:
-    """Return a message if a new spare does not respond, or "". It may never start, but would enlarge the quorum."""
-    absent = [
-        spare.id for spare in cluster.spares if spare.id in dict(change.added) and problems[spare.id] == NO_RESPONSE
-    ]
+    """Return an error message if a spare that is being added does not respond, and "" otherwise."""
+    # Such a spare may never start, but it would still enlarge the quorum.
+    added = dict(change.added)
+    absent = [spare.id for spare in cluster.spares if spare.id in added and problems[spare.id] == NO_RESPONSE]
     return f"no response from {', '.join(absent)}, which must be running first" if absent else ""
 
 
 def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
     """Fill in or verify the IDs of new members. Under a wrong ID, a member would replicate the log but never vote."""
-    unnamed = [url for peer_id, url in change.added if peer_id == split_key(url)[0]]
+    # A peer that was given without an ID has its address as its ID. Such a peer must respond, to tell its real ID.
+    unnamed = [url for peer_id, url in change.added if peer_id == _address(url)]
     timeout = cluster.timeout if unnamed else min(_PROBE_TIMEOUT_S, cluster.timeout)
     responses = query_peers([url for _, url in change.added], timeout=timeout, **cluster.credentials)
     ids = {}
     for peer_id, url in change.added:
-        address = split_key(url)[0]
+        address = _address(url)
         response = responses[url]
         # zmq-raft peers report no status. Their ID defaults to their URL.
         ids[url] = response.status.get("id", peer_id)
@@ -214,23 +236,34 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
             raise ConfigurationError(f"{address}: {response.error}; start the new peer first, or add /ID to its URL")
         if url not in unnamed and ids[url] != peer_id:
             raise ConfigurationError(f"the peer at {address} is {ids[url]!r}, not {peer_id!r}")
-    return MemberChange(change.before, tuple((ids.get(url, peer_id), url) for peer_id, url in change.after))
+    after = tuple((ids.get(url, peer_id), url) for peer_id, url in change.after)
+    return MemberChange(change.before, after)
 
 
 def _check_addresses(change: MemberChange, cluster: ClusterAddress) -> None:
-    """Refuse a new address that the member does not have itself, such as that of a tunnel or of a copy."""
-    before = dict(change.before)
-    moved = [(name, url) for name, url in change.moved if split_key(url)[0] != split_key(before[name])[0]]
-    urls = [each for name, url in moved for each in (url, before[name])]
+    """Refuse to change a member's address if that member reports that it is running at another address."""
+    old_urls = dict(change.before)
+    # Ignore the members of which only the key changes.
+    moved = [(name, url) for name, url in change.moved if _address(url) != _address(old_urls[name])]
+    urls = []
+    for name, url in moved:
+        urls += [url, old_urls[name]]
     responses = query_peers(urls, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout), **cluster.credentials)
     for name, url in moved:
-        for response in (responses[url], responses[before[name]]):
-            own, _ = split_key(response.status.get("url", url))
-            if response.status.get("id") == name and own != split_key(url)[0]:
+        new_address = _address(url)
+        for response in (responses[url], responses[old_urls[name]]):
+            reported_address = _address(response.status.get("url", url))
+            if response.status.get("id") == name and reported_address != new_address:
                 raise RequestError(
-                    f"nothing was changed: {name} is running at {own}, so {split_key(url)[0]} may be a tunnel or a "
-                    "copy. To move a member, see: zmqraft data move --help"
+                    f"nothing was changed: {name} is running at {reported_address}, so {new_address} may be a tunnel "
+                    "or a copy. To move a member, see: zmqraft data move --help"
                 )
+
+
+def _address(url: str) -> str:
+    """Return a URL without its public key."""
+    address, _ = split_key(url)
+    return address
 
 
 def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -> dict[str, str]:
@@ -239,20 +272,31 @@ def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -
     responses: dict[str, PeerResponse] = {}
 
     def query(ids: list[str], timeout: float) -> dict[str, str]:
-        responses.update(query_peers([peers[peer_id] for peer_id in ids], timeout=timeout, **cluster.credentials))
-        return {name: _problem(responses[url], (name, url) in change.added, leader_log) for name, url in peers.items()}
+        """Query the peers with these IDs, and return the problems of all peers, using their latest responses."""
+        urls = [peers[peer_id] for peer_id in ids]
+        responses.update(query_peers(urls, timeout=timeout, **cluster.credentials))
+        problems = {}
+        for peer_id, url in peers.items():
+            is_joining = (peer_id, url) in change.added
+            problems[peer_id] = _problem(responses[url], is_joining, leader_log)
+        return problems
 
     problems = query([*peers], min(_PROBE_TIMEOUT_S, cluster.timeout))
     unresponsive = [peer_id for peer_id, problem in problems.items() if problem == NO_RESPONSE]
-    needs_retry = any(peer_id in unresponsive for peer_id, _ in change.added) or change.availability_error(problems)
+    # Wait for the full timeout only if the unresponsive peers can affect the outcome.
+    is_new_peer_silent = any(peer_id in unresponsive for peer_id, _ in change.added)
+    needs_retry = is_new_peer_silent or change.availability_error(problems)
     if unresponsive and needs_retry and cluster.timeout > _PROBE_TIMEOUT_S:
         return query(unresponsive, cluster.timeout - _PROBE_TIMEOUT_S)
     return problems
 
 
 def _problem(response: PeerResponse, is_joining: bool, leader_log: LogInfo) -> str:
-    if response.config is None or response.log is None or not is_joining:
+    """Return why a peer is unavailable, or "" if it is available."""
+    if response.config is None or response.log is None:
         return response.error
+    if not is_joining:
+        return response.error  # Only a new member's log is checked.
     if response.config.is_leader:
         return LEADS_OTHER_CLUSTER
     lag = leader_log.last_index - response.log.last_index
@@ -264,19 +308,21 @@ def _problem(response: PeerResponse, is_joining: bool, leader_log: LogInfo) -> s
 def _commit(client: ZmqRaftClient, plan: Callable[[Peers], MemberChange], timeout: float) -> tuple[MemberChange, int]:
     """Apply the planned change, and return it with the index of its first entry.
 
-    After a concurrent change, it is planned again, because two changes that each keep a quorum can lose it together.
+    If another client changes the members first, this change is planned and validated again. Two changes that each keep
+    a quorum available can lose the quorum together.
     """
     changes: list[MemberChange] = []
 
     def edit(members: dict[str, str]) -> dict[str, str]:
-        changes.append(plan(tuple(members.items())))
-        return dict(changes[-1].after)
+        change = plan(tuple(members.items()))
+        changes.append(change)
+        return dict(change.after)
 
     try:
         index = client.change_members(edit)
     except RequestTimeoutError as error:
         if not changes:
-            raise
+            raise  # No change was sent, so the outcome is known.
         raise RequestError(
             f"the change was not acknowledged within {timeout:g} s, so its outcome is unknown; see zmqraft member list"
         ) from error
@@ -294,7 +340,7 @@ def _wait_for_leader(members: Peers, index: int, cluster: ClusterAddress) -> Clu
         while (remaining := deadline - time.monotonic()) > 0:
             try:
                 info = client.request_config(timeout=remaining)
-                # A leader that was removed is about to step down.
+                # Ignore a leader that has been removed, because it is about to step down.
                 is_member = info.leader_id in dict(info.peers)
                 if is_member and client.request_log_info(timeout=remaining).last_applied >= index:
                     return info
@@ -302,7 +348,7 @@ def _wait_for_leader(members: Peers, index: int, cluster: ClusterAddress) -> Clu
                 break
             time.sleep(_POLL_INTERVAL_S)
     notice(f"no leader was found among the new members within {cluster.timeout:g} s; see zmqraft status")
-    return ClusterInfo(False, None, members)
+    return ClusterInfo(is_leader=False, leader_id=None, peers=members)
 
 
 def _print_members(as_json: bool, info: ClusterInfo, **fields: Any) -> None:
@@ -316,6 +362,7 @@ def _print_members(as_json: bool, info: ClusterInfo, **fields: Any) -> None:
         if key:
             row.append(key)
         rows.append(row)
+    # Show the column "key" only if a member has a key.
     column_count = max(map(len, rows), default=3)
     Output().table(("id", "url", "role", "key")[:column_count], rows)
 
@@ -323,11 +370,12 @@ def _print_members(as_json: bool, info: ClusterInfo, **fields: Any) -> None:
 def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, problems: Mapping[str, str]) -> None:
     if as_json:
         problems = {peer_id: problem for peer_id, problem in problems.items() if problem}
-        after = ClusterInfo(False, leader_id, change.after)
+        after = ClusterInfo(is_leader=False, leader_id=leader_id, peers=change.after)
         _print_members(as_json, after, added=change.added, removed=change.removed, problems=problems, dryRun=True)
     else:
         rows = []
-        for peer_id, url in dict((*change.before, *change.after)).items():
+        old_and_new = dict(change.before) | dict(change.after)
+        for peer_id, url in old_and_new.items():
             if peer_id == leader_id:
                 role = "leader"
             elif (peer_id, url) in change.added:
@@ -336,7 +384,7 @@ def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, prob
                 role = "member"
             if (peer_id, url) in change.removed:
                 role += ", removed"
-            rows.append((peer_id, split_key(url)[0], role, problems[peer_id] or "available"))
+            rows.append((peer_id, _address(url), role, problems[peer_id] or "available"))
         Output().table(("id", "url", "role", "state"), rows)
     notice("dry run: nothing was changed")
 
@@ -346,23 +394,25 @@ def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
     if cluster.config is None:
         return
     path, _ = cluster.config
-    configured = {peer.id: peer for peer in cluster.with_spares(dict(members)).configured_peers}
-    if configured.keys() != dict(members).keys():
+    member_ids = dict(members).keys()
+    configured = {peer.id: peer for peer in cluster.with_spares(member_ids).configured_peers}
+    if configured.keys() != member_ids:
         lines = [f"{path} lists different members. Update it on every host:", "  peers:"]
         spares = {spare.id for spare in cluster.spares}
         for peer_id, url in members:
             if peer_id in spares:
                 continue
-            fields = dataclasses.asdict(configured.get(peer_id, PeerAddress(peer_id, url)))
+            peer = configured.get(peer_id, PeerAddress(peer_id, url))
+            fields = {name: value for name, value in dataclasses.asdict(peer).items() if value is not None}
             # A JSON object is valid YAML.
-            lines.append(f"    - {json.dumps({name: value for name, value in fields.items() if value is not None})}")
+            lines.append(f"    - {json.dumps(fields)}")
         notice("\n".join(lines))
         return
     # While encryption is being enabled, members still use the addresses that the file lists as ``plain``.
     moved = [
         peer_id
         for peer_id, url in members
-        if url != configured[peer_id].url and split_key(url)[0] != configured[peer_id].plain
+        if url != configured[peer_id].url and _address(url) != configured[peer_id].plain
     ]
     if moved:
         notice(

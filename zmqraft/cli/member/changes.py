@@ -1,6 +1,7 @@
 """Parsing and validation of membership changes, without I/O.
 
-Changes that the leader would reject, and obvious mistakes, are caught early, with a message that names the peer.
+This module catches obvious mistakes, and changes that the leader would reject, before anything is sent. Its messages
+name the peer that is at fault.
 """
 
 from __future__ import annotations
@@ -34,11 +35,13 @@ class MemberChange:
         ids = {split_key(url)[0]: peer_id for peer_id, url in self.before}
         for peer_id, url in self.after:
             address, key = split_key(url)
-            if urls.get(peer_id, url) != url and not key:
+            is_url_changed = peer_id in urls and urls[peer_id] != url
+            # Only a member with a key can change its URL.
+            if is_url_changed and not key:
                 raise ConfigurationError(
                     f"the URL of {peer_id!r} is {urls[peer_id]} and cannot change; add {url} under a new ID"
                 )
-            if ids.get(address, peer_id) != peer_id:
+            if address in ids and ids[address] != peer_id:
                 raise ConfigurationError(
                     f"{address} is the URL of member {ids[address]!r}; remove that member first, in a separate change"
                 )
@@ -75,9 +78,12 @@ class MemberChange:
                     f"{peer_id!r} at {url} {LEADS_OTHER_CLUSTER}; check the address. If you no longer need that "
                     "cluster, restart the peer with an empty data directory and the current members as its peers"
                 )
-        if error := quorum_error([*dict(self.after)], problems):
+        # Committing the change takes a quorum of the new members, and a quorum of the old members.
+        new_ids = list(dict(self.after))
+        if error := quorum_error(new_ids, problems):
             return f"after the change, {error}"
-        return quorum_error([*dict(self.before)], problems)
+        old_ids = list(dict(self.before))
+        return quorum_error(old_ids, problems)
 
 
 def quorum_error(ids: Sequence[str], problems: Mapping[str, str]) -> str:
@@ -105,15 +111,21 @@ def parse_peers(texts: Sequence[str]) -> Peers:
     for url, peer_id in map(_parse_peer, _items(texts)):
         peer = PeerAddress(split_key(url)[0] if peer_id is None else peer_id, url)
         peers.append((peer.id, peer.url))
-    for position, field in enumerate(("ID", "URL")):
-        values = [split_key(pair[position])[0] for pair in peers]
-        for value in values:
-            if values.count(value) > 1:
-                raise ConfigurationError(f"duplicate {field} {value!r}")
+    _check_unique("ID", [peer_id for peer_id, _ in peers])
+    _check_unique("URL", [url for _, url in peers])
     return tuple(peers)
 
 
+def _check_unique(field: str, texts: Sequence[str]) -> None:
+    """Raise ConfigurationError if two IDs or URLs are equal, apart from a ``?key=`` suffix."""
+    values = [split_key(text)[0] for text in texts]
+    for value in values:
+        if values.count(value) > 1:
+            raise ConfigurationError(f"duplicate {field} {value!r}")
+
+
 def _items(texts: Sequence[str]) -> list[str]:
+    """Split comma-separated lists into one list of items."""
     return [item.strip() for text in texts for item in text.split(",")]
 
 
@@ -123,7 +135,8 @@ def _parse_peer(text: str) -> tuple[str, str | None]:
     scheme, separator, rest = address.rpartition("://")
     host, _, peer_id = rest.partition("/")
     try:
-        return parse_url(scheme + separator + host + mark + key), unquote(peer_id, errors="strict") or None
+        url = parse_url(scheme + separator + host + mark + key)
+        return url, unquote(peer_id, errors="strict") or None
     except ConfigurationError as error:
         raise ConfigurationError(f"invalid peer {text!r}, expected tcp://host:port/id ({error})") from None
     except UnicodeDecodeError:
@@ -133,33 +146,48 @@ def _parse_peer(text: str) -> tuple[str, str | None]:
 def edit_members(
     members: Peers, add: Sequence[str] = (), remove: Sequence[str] = (), known: Sequence[PeerAddress] = ()
 ) -> Peers:
-    """Return the members with peers added and removed. ``remove`` accepts IDs and URLs, and ``add`` ``known`` IDs."""
+    """Add and remove peers.
+
+    Args:
+        members: The current members.
+        add: The peers to add, each as the ID of a peer in ``known``, or in the format of `parse_peers`.
+        remove: The IDs or URLs of the members to remove.
+        known: The peers in the configuration file.
+
+    Returns:
+        The new members.
+    """
     removed = {_find_member(members, text) for text in _items(remove)}
     urls = {peer.id: peer.url for peer in known}
     named = [(item, urls[item]) for item in _items(add) if item in urls]
-    added = (*named, *parse_peers([item for item in _items(add) if item not in urls]))
+    parsed = parse_peers([item for item in _items(add) if item not in urls])
+    added = (*named, *parsed)
     for peer_id, url in added:
         if (peer_id, url) in members:
             raise ConfigurationError(f"{peer_id!r} is already a member")
-    return (*(peer for peer in members if peer not in removed), *added)
+    kept = [peer for peer in members if peer not in removed]
+    return (*kept, *added)
 
 
 def set_members(members: Peers, texts: Sequence[str]) -> Peers:
     """Parse a complete member list. Current members keep their IDs if only their URLs are given."""
     ids = {split_key(url)[0]: peer_id for peer_id, url in members}
+    # A peer that was given without an ID has its address as its ID, so it is found in `ids` if it is a member.
     return tuple((ids.get(peer_id, peer_id), url) for peer_id, url in parse_peers(texts))
 
 
 def _find_member(members: Peers, text: str) -> tuple[str, str]:
+    """Return the member that has the ID or the URL ``text``. Raises ConfigurationError if there is none."""
     for member_id, member_url in members:
         if member_id == text:
             return member_id, member_url
     try:
         url, peer_id = _parse_peer(text)
     except ConfigurationError:
-        url = ""
+        url = ""  # Matches no member.
         peer_id = None
     for member_id, member_url in members:
-        if split_key(member_url)[0] == split_key(url)[0] and peer_id in (None, member_id):
+        has_same_address = split_key(member_url)[0] == split_key(url)[0]
+        if has_same_address and peer_id in (None, member_id):
             return member_id, member_url
     raise ConfigurationError(f"{text!r} is not a member; the members are {describe_peers(members)}")
