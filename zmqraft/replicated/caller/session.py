@@ -142,7 +142,7 @@ class Task:
         if self._is_done or self._session.closed:
             return
         try:
-            if error is None:  # noqa: SIM108
+            if error is None:
                 step = self._routine.send(result)
             else:
                 step = self._routine.throw(error)
