@@ -90,8 +90,10 @@ cdef enum:
 
 cdef bytes _OK = b"\x01"
 
-# Stands for the client of an entry that needs no reply.
+# An entry that needs no reply is registered with this identity in place of a client's.
 cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
+
+# Constants as C values, which can be used without the GIL. Each span points into one of the bytes objects.
 cdef bytes UPDATES = constants.UPDATES
 cdef bytes APPLY = constants.APPLY
 cdef Span LOCAL = span_of(LOCAL_IDENTITY)
@@ -141,7 +143,8 @@ cdef bytes packed_index(int64_t index):
 cdef inline bint is_local(Route *route) noexcept nogil:
     """Return whether a route has `LOCAL_IDENTITY`.
 
-    No client has 4 bytes that start with 0: only libzmq generates identities that start with 0, and those have 5 bytes.
+    That identity has 4 bytes and starts with 0. A client's identity never looks like this: it starts with 0 only if
+    libzmq has generated it, and then it has 5 bytes.
     """
     return route.identity_size == 4 and route.identity[0] == 0
 
@@ -154,7 +157,11 @@ cdef list frames_of(Route *route):
 
 @cython.final
 cdef class ReplyQueue:
-    """A FIFO queue of replies for the ROUTER socket."""
+    """A FIFO queue of replies for the ROUTER socket.
+
+    The acknowledgments of updates are in a C array of ``count`` items. All other replies are in the list `_others`,
+    each with the number of acknowledgments that precede it, so that the two can be merged in order.
+    """
 
     def __cinit__(self):
         self._others = []
@@ -181,6 +188,7 @@ cdef class ReplyQueue:
 
     def append(self, frames, EntryBatch entries=None):
         """Add a reply: socket identity, message id and other frames, then a frame for each of ``entries``."""
+        # The current count of acknowledgments is this reply's place among them.
         self._others.append((self.count, frames, entries))
 
     def extend(self, replies):
@@ -247,7 +255,15 @@ cdef class ReplyQueue:
 
 @cython.final
 cdef class WaitingUpdates:
-    """The clients that wait for their update to be applied, by entry index."""
+    """The clients that wait for their update to be applied, by entry index.
+
+    Most clients are in a *ring* buffer with one slot per index; `live_count` is the number of occupied slots. A client
+    whose identity or index does not fit the ring is in the dict `_others`, which has `other_count` items. Its values
+    are tuples (identity, request id, size, result count).
+
+    A client that wants results is *due* once its entry is applied, and stays here until `take_due`. It is then in
+    `_due`, or in `_other_due` if it became due while `_others` was in use.
+    """
 
     def __cinit__(self):
         self._others = {}
@@ -306,9 +322,12 @@ cdef class WaitingUpdates:
         self, int64_t index, Span identity, Span request_id, Py_ssize_t size, uint16_t result_count
     ) except -1 nogil:
         cdef Route *slot
+        # A client fits the ring if its identity fits a slot, and its index is neither before nor far beyond the ring.
         cdef bint fits = 0 < identity.size <= IDENTITY_SIZE_MAX
         if self._length and not self._base <= index <= self._base + self._length + GAP_MAX:
             fits = False
+        # A client also goes to `_others` if it replaces one that is there. That lookup needs the GIL, so the outer test
+        # skips it in the common case that `_others` is empty.
         if not fits or self.other_count:
             with gil:
                 if not fits or index in self._others:
@@ -332,7 +351,8 @@ cdef class WaitingUpdates:
         cdef Route *slot
         known = self._others.get(index)
         if known is not None:
-            _, _, size, _ = known
+            # Keep the size that was registered first.
+            _identity, _request_id, size, _result_count = known
         elif self._is_in_ring(index):
             slot = self._slot(index)
             size = slot.size
@@ -354,8 +374,10 @@ cdef class WaitingUpdates:
     ):
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
-        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
+        The client replaces any earlier client for this index, but the original size is kept.
+
+        With a ``result_count``, the client wants the results of that many entries up to ``index``. Such a client gets
+        no acknowledgment. Instead, `take_due` returns the client once the entry is applied.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -394,6 +416,7 @@ cdef class WaitingUpdates:
                 if slot.identity_size == 0:
                     continue
                 if is_applied and slot.result_count:
+                    # This sends nothing. `_due` is never flushed, and only stores routes and indexes for `take_due`.
                     self._due.acknowledge(slot, index)
                     self.has_due = True
                 elif not is_local(slot):
@@ -491,9 +514,14 @@ cdef class RequestReader:
             self.index = owner
         self.batch = BatchBuilder()
         self._first_index = 1
+        # The next four attributes are outputs of the last `drain`.
+        # The messages that the sender's key does not permit, as (key, frame count, first three frames).
         self.denied = []
+        # If connections have keys: the sender's key for each returned message.
         self.sender_keys = []
+        # The connections that have newly authenticated, as (identity, file descriptor).
         self.new_connections = []
+        # The file descriptor of a connection that has sent a flood of unauthenticated messages, or -1 for none.
         self.flood_source = -1
         self._grow()
 
@@ -565,11 +593,14 @@ cdef class RequestReader:
         return 0
 
     cdef const uint8_t *_id_at(self, Py_ssize_t position) noexcept nogil:
+        """Return the request id of an entry in the batch. The id is the first field of an entry."""
         return self.batch.data + self.batch.offsets[position]
 
     cdef Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept nogil:
         """Return the bucket that holds an id, or the empty bucket for it."""
         cdef Py_ssize_t bucket = hash_of(request_id) & (self._table_size - 1)
+        # Linear probing: move on while the bucket is occupied (nonzero) by a different id (`memcmp` is nonzero). An
+        # occupied bucket holds the position in the batch plus 1.
         while self._table[bucket] and memcmp(self._id_at(self._table[bucket] - 1), request_id, REQUEST_ID_SIZE):
             bucket = (bucket + 1) & (self._table_size - 1)
         return bucket
@@ -585,6 +616,8 @@ cdef class RequestReader:
             return False
         if self._table[self._bucket_of(request_id)]:
             return False
+        # While the commit loop runs, it keeps the ids that it has appended in `unindexed`, because the log's index may
+        # still lack them.
         if self.unindexed is not None and self.unindexed.find_c(request_id):
             return False
         if self.index is not None:
@@ -606,6 +639,12 @@ cdef class RequestReader:
         return True
 
     cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
+        """Add the updates of an Updates or Apply request to the batch. Return whether all of them were added.
+
+        An update is skipped if it may be a duplicate or exceeds the limits. The updates before it stay in the batch, so
+        False does not mean that nothing was added. The updates after it are still tried, unless ``stops_early`` is set,
+        as it is by the commit loop.
+        """
         cdef Span message_id = frames[MESSAGE_ID]
         cdef Span table = frames[PAYLOAD]
         cdef Span data = frames[PAYLOAD + 1]
@@ -646,6 +685,7 @@ cdef class RequestReader:
         if 2 * self.batch.count >= self._table_size:
             self._grow()
         self.batch.add(request_id.start, STATE, self._term, data.start, data.size)
+        # A bucket holds the entry's position plus 1. The new entry is the last one, so that is the new count.
         self._table[self._bucket_of(request_id.start)] = <uint32_t> self.batch.count
         self._count_left -= 1
         self._size_left -= data.size
@@ -659,9 +699,10 @@ cdef class RequestReader:
         return self._first_index + self.batch.count - 1
 
     def offer(self, frames):
-        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
+        """Add the updates of a message to the batch, if they are certainly new and within the limits.
 
-        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
+        Returns True if the whole message was consumed, and False if none or only some of its updates were. The fallback
+        never consumes any.
         """
         cdef Span spans[UPDATES_FRAMES]
         if len(frames) == UPDATES_FRAMES and frames[TYPE] in (UPDATES, APPLY):
@@ -725,8 +766,9 @@ cdef class RequestReader:
         cdef Py_ssize_t message_size_max = clipped_count(size_max)
         cdef Py_ssize_t skippable = SKIPPED_FRAMES_MAX
         cdef int count, position
-        cdef Span name
-        # Whether the previous message may have unread frames.
+        cdef Span identity
+        # Whether the previous message may have unread frames. At first, that is the last message of an earlier call,
+        # which may have stopped in the middle of it.
         cdef bint more = True
         cdef list others = []
         self._others_size = 0
@@ -739,9 +781,12 @@ cdef class RequestReader:
         self._writer = None
         while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
             if self.held_count:
+                # Begin with the *held* frames: the start of a message that the commit loop has read but cannot handle.
                 self._next_frame(handle, &parts[IDENTITY])
             else:
+                # Discard what is left of the previous message. `skip_rest` returns False if it has used up `skippable`.
                 self.is_skipping = more and not skip_rest(handle, &skippable)
+                # Unless some of it is still left, read the first frame of the next message. Stop if there is none.
                 if self.is_skipping or not receive_first(handle, &parts[IDENTITY]):
                     break
             taken += 1
@@ -750,11 +795,11 @@ cdef class RequestReader:
                 # The offset table has 4 bytes for each update.
                 taken += msg_size(&parts[PAYLOAD]) // 4
             try:
-                name = content_of(&parts[IDENTITY])
-                self._note_connection(name, parts, count)
+                identity = content_of(&parts[IDENTITY])
+                self._note_connection(identity, parts, count)
                 if allows is not None and self._is_denied(parts, count, allows):
                     continue
-                if self._take_update(name, parts, count):
+                if self._take_update(identity, parts, count):
                     continue
                 if self._is_flood(parts, count):
                     self.flood_count += 1
@@ -815,7 +860,8 @@ cdef class RequestReader:
     cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil:
         """Return the slot of the cache for a connection, by Fibonacci hashing.
 
-        ``identity`` is set to the bytes of ``name`` as an integer, or to 0 if ``name`` does not have 5 bytes.
+        Here and below, ``name`` is the identity frame of the connection. ``identity`` is an output: the same bytes as
+        an integer, or 0 if ``name`` does not have 5 bytes.
         """
         identity[0] = 0
         if name.size == GENERATED_IDENTITY_SIZE:
@@ -823,21 +869,27 @@ cdef class RequestReader:
         return &self._seen[(identity[0] * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - SEEN_BITS)]
 
     cdef bint is_known(self, Span name) noexcept nogil:
-        cdef uint64_t identity
-        cdef uint64_t *slot = self._seen_slot(name, &identity)
+        """Return whether a connection is in the cache `_seen`, which only works for generated identities."""
+        cdef uint64_t number
+        cdef uint64_t *slot = self._seen_slot(name, &number)
         # Identities generated by libzmq start with a zero byte and are never reused.
-        return identity != 0 and name.start[0] == 0 and slot[0] == identity
+        return number != 0 and name.start[0] == 0 and slot[0] == number
 
     cdef bint is_reported(self, Span name) noexcept nogil:
+        """Like `is_known`, but also true for the last connection that was added to `new_connections`.
+
+        That connection may be a peer's, whose identity the cache cannot hold. `_last_reported` is its identity as
+        bytes, and `_last_reported_name` is a span of the same bytes, which can be read without the GIL.
+        """
         return self.is_known(name) or (self._last_reported is not None and is_equal(name, self._last_reported_name))
 
     cdef int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1:
         """Report an authenticated connection in `new_connections`, unless it is cached."""
-        cdef uint64_t identity
+        cdef uint64_t number
         cdef uint64_t *slot
         if not self.is_known(name) and self._has_secret(parts, count):
-            slot = self._seen_slot(name, &identity)
-            slot[0] = identity
+            slot = self._seen_slot(name, &number)
+            slot[0] = number
             self._last_reported = _frame(&parts[IDENTITY])
             self._last_reported_name = span_of(self._last_reported)
             self.new_connections.append((self._last_reported, _source_of(&parts[IDENTITY])))
@@ -850,20 +902,21 @@ cdef class RequestReader:
         cdef const char *user = msg_gets(&parts[IDENTITY], "User-Id")
         cdef bint is_update = _is_type(&parts[TYPE], UPDATE_TYPE)
         cdef bytes key = b""
-        cdef str name
+        cdef str key_text
         if user is not NULL:
-            # Most messages are consecutive updates from the same client.
+            # `_writer` is the last key that was allowed to update in this `drain`. Most messages are consecutive
+            # updates from the same client, so this saves most calls of `allows`.
             if is_update and self._writer is not None and strcmp(user, PyBytes_AS_STRING(self._writer)) == 0:
                 return False
             key = user
         # The key may be invalid UTF-8, because without a ZAP handler, the client controls this property.
-        name = key.decode(errors="replace")
-        if allows(name, _frame(&parts[TYPE]), count):
+        key_text = key.decode(errors="replace")
+        if allows(key_text, _frame(&parts[TYPE]), count):
             if is_update:
                 self._writer = key
             return False
         head = [_frame(&parts[IDENTITY]), _frame(&parts[MESSAGE_ID]), _frame(&parts[TYPE])]
-        self.denied.append((name, count, head))
+        self.denied.append((key_text, count, head))
         return True
 
     cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept:
@@ -955,7 +1008,10 @@ cdef inline bint _are_valid_updates(Span table, Span data) noexcept nogil:
 
 
 cdef int _source_of(zmqraft_msg_t *message) except? -2:
-    """Return the file descriptor of a message's connection, or -1 if there is none."""
+    """Return the file descriptor of a message's connection, or -1 if there is none.
+
+    Since -1 is a normal result, Cython uses -2 to signal an exception.
+    """
     cdef const char *descriptor = msg_gets(message, "__fd")
     if descriptor is NULL:
         return -1

@@ -12,7 +12,7 @@ from zmqraft.protocol import EntryType, LogEntry, encode_json
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
-from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries
+from zmqraft.storage.recovery.repair import find_corrupt_entries, restore_or_drop_entries
 
 PEERS = [(str(number), f"tcp://host-{number}.example.org:8047") for number in range(1, 20)]
 
@@ -153,7 +153,7 @@ def open_repaired(
                 raise
             assert (corrupt.first, corrupt.last) not in runs
             runs.append((corrupt.first, corrupt.last))
-            repair_entries(corrupt.path, batch_of(*entries[corrupt.first - 1 : corrupt.last]), fs=fs)
+            restore_or_drop_entries(corrupt.path, batch_of(*entries[corrupt.first - 1 : corrupt.last]), fs=fs)
 
 
 def repair_scenario(*, closed: bool) -> Scenario:

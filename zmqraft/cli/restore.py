@@ -60,6 +60,7 @@ def restore(settings: Settings, file: str, before: int | None, is_copy: bool) ->
                 _check_stopped(read_members(stream, file), settings)
             store = state_before(replay(stream, file), before)
         # The client sessions and the members' records belong to the old cluster.
+        # A *space* is a named map of encoded records; see `zmqraft.replicated.store.records`.
         spaces = {name: space for name, space in store.spaces.items() if name not in (SESSIONS, MEMBERS)}
         # With a new origin, positions in the old log are no longer valid. The store keeps its old term, which is far
         # below the new term, so the first leader skips the revisions that the old cluster may have used. See

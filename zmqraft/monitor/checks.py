@@ -6,6 +6,8 @@ of replicated objects are in `object_checks`.
 
 Checks do no I/O, so they all see the same point in time. The dashboard has no login, so a check must pass any error
 text or file path through `Cluster.quote`.
+
+A peer that has started without data may vote only after its *admission*; see docs/protocol.md, "Admission".
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class Cluster:
 
     @cached_property
     def unadmitted(self) -> list[PeerResponse]:
-        """The reachable members that started without data and may not vote yet."""
+        """The reachable members that started without data and may not vote yet; see `Admission`."""
         return [peer for peer in self.up if peer.status.get("admission")]
 
     @cached_property

@@ -138,6 +138,7 @@ class PeerHealth:
         """Return why the peer has not caught up, or None if it may vote and has applied all committed entries."""
         if raft.leader_id is None:
             return NO_LEADER
+        # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
         if not raft.is_admitted:
             return "the peer has started without data, and may not vote yet; see zmqraft doctor"
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 from zmqraft.constants import CHECKPOINT_DATA, ENTRY_HEADER_SIZE, REQUEST_ID_NONE, REQUEST_ID_SIZE
 from zmqraft.protocol.frames import check_entry, encode_entry
@@ -96,10 +96,13 @@ class LogEntry:
 
 #: The entry types by value. Indexing this tuple is faster than calling `EntryType`.
 _TYPES = tuple(EntryType)
-# The setters of the slots of `LogEntry`, in the order of its fields. They work although the dataclass is frozen.
-_set_index, _set_term, _set_type, _set_request_id, _set_data = (
-    vars(LogEntry)[field.name].__set__ for field in fields(LogEntry)
-)
+# Each field of `LogEntry` is a slot, whose descriptor can set the field although the dataclass is frozen. For example,
+# `_set_index(entry, 5)` has the effect of `entry.index = 5`.
+_set_index = vars(LogEntry)["index"].__set__
+_set_term = vars(LogEntry)["term"].__set__
+_set_type = vars(LogEntry)["type"].__set__
+_set_request_id = vars(LogEntry)["request_id"].__set__
+_set_data = vars(LogEntry)["data"].__set__
 
 
 def decode_checked_entry(frame: bytes, index: int) -> LogEntry:

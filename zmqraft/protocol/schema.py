@@ -163,9 +163,11 @@ class Protocols:
         "candidate_id:string term:uint last_index:uint last_term:uint",
         "term:uint granted:bool",
     )
-    #: Extension: a pre-vote, or a RequestVote with the candidate's run id and the election reason. zmq-raft ignores the
-    #: extra frames, and sees a pre-vote as a RequestVote of term 0: it responds with its term and a rejection, without
-    #: ``would_grant``.
+    #: Extension: RequestVote with extra frames, which zmq-raft ignores. It serves both for pre-votes and for real votes
+    #: that carry the candidate's run id and the election reason.
+    #:
+    #: A pre-vote is sent with ``term`` set to 0. So a zmq-raft peer takes it for an outdated RequestVote, and responds
+    #: with its own term and a rejection, without ``would_grant``.
     PRE_VOTE: Final = FramesProtocol(
         "PreVote",
         constants.REQUEST_VOTE,
@@ -231,6 +233,7 @@ class Protocols:
         "previous_index:uint count:nuint? snapshot_offset:uint? accepts_packed:bool?",
         "status:uint is_packed_or_leader_id_or_snapshot:json last_index:uint? entries_or_chunk:bytes*",
     )
+    #: The plain RequestConfig, as zmq-raft defines it. `REQUEST_CONFIGURATION` is the extended form of this message.
     REQUEST_CONFIG: Final = FramesProtocol(
         "RequestConfig",
         constants.REQUEST_CONFIG,
@@ -395,7 +398,8 @@ class Protocols:
         "ok:bool index_or_leader_id:json?",
     )
     #: Extension: like UPDATES, with the results (see `zmqraft.protocol.results`) after the index. A request with a
-    #: single update may use that update's request id as its message id. A rejection then has the form of RequestUpdate.
+    #: single update may use that update's request id as its message id. The peer then handles the request like a
+    #: RequestUpdate, and so sends that message's detailed rejections instead of only a false ``ok``.
     APPLY: Final = FramesProtocol(
         "Apply",
         constants.APPLY,

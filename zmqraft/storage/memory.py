@@ -127,7 +127,7 @@ class MemoryLog(IndexedLog):
         self._last_index += len(batch)
 
     def truncate_after(self, index: int) -> None:
-        if self._is_truncation(index):
+        if self._check_truncation(index):
             self._finish_sync()
             count = index - self._snapshot.index
             del self._frames[count:]
@@ -269,6 +269,7 @@ class MemoryPersistence(FailStop, PersistenceBase):
     peers_update_request: bytes | None = None
     peers_index: int | None = None
     cluster_id: str | None = None
+    # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
     admission: str | None = None
     _peers: PeersValue | None = None
 

@@ -42,7 +42,8 @@ logger = get_logger(__name__)
 
 #: The next renewal is sent at this fraction of the ttl, counted from when the last successful one was sent.
 _RENEW_AT: Final = 0.25
-#: A waiter that gets the lock may use it at once until this fraction of the ttl has passed. Later, it must renew first.
+#: A waiter that gets the lock must renew its lease before using the lock, if more than this fraction of the ttl has
+#: passed since the last successful renewal was sent.
 _ENTER_UNTIL: Final = 0.5
 #: At this fraction of the ttl, a holder considers its lock lost. The remaining time lets the holder stop its work, and
 #: allows for clocks that run at different rates.
@@ -66,7 +67,7 @@ def locks_codec() -> Codec:
     return codec_for([Locks], ())
 
 
-class Terms(NamedTuple):
+class LeaseTerms(NamedTuple):
     """The parameters of a lease or a lock. Times are in seconds."""
 
     ttl: float
@@ -79,7 +80,7 @@ class Terms(NamedTuple):
     timeout: float = 0.0
 
 
-async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) -> LeaseKeeper:
+async def acquire(channel: Channel, terms: LeaseTerms, holder: Callable[[], object]) -> LeaseKeeper:
     """Acquire a lease, and return its keeper. If this raises an exception, it releases whatever it has requested.
 
     ``holder`` is a weak reference to the user of the lease. Once it returns None, the lease is released, not renewed.
@@ -108,7 +109,7 @@ async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) 
 class LeaseKeeper:
     """One lease, from the request for it to its release. The public methods are thread-safe."""
 
-    def __init__(self, channel: Channel, terms: Terms, holder: Callable[[], object]) -> None:
+    def __init__(self, channel: Channel, terms: LeaseTerms, holder: Callable[[], object]) -> None:
         self.id = channel.random.randrange(1, LEASE_ID_LIMIT)
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
@@ -155,11 +156,15 @@ class LeaseKeeper:
             return LeaseLostError(f"{self._subject} is not held after a fork: it belongs to the parent process")
         if self._error is None and self._hold_seconds() <= 0:
             self._fail(LeaseLostError(f"no renewal has succeeded for {_GIVE_UP_AT * self.terms.ttl:g} s"))
-        cause = self._error
-        if cause is None:
+        reason = self._error
+        if reason is None:
             return None
-        error = LeaseLostError(f"{self._subject} is no longer held: {cause}")
-        error.__cause__ = self._last_failure if isinstance(cause, LeaseLostError) else cause
+        error = LeaseLostError(f"{self._subject} is no longer held: {reason}")
+        if isinstance(reason, LeaseLostError):
+            # The message already says all that `reason` does. The last failed request may explain the loss.
+            error.__cause__ = self._last_failure
+        else:
+            error.__cause__ = reason
         return error
 
     async def enter(self, deadline: float) -> None:
@@ -176,6 +181,8 @@ class LeaseKeeper:
                 raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
             cause = self._last_failure or "no response from a leader"
             raise RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
+        # `loss` also notices overdue renewals, and records that in `_error`. Raise the recorded error, which keeps its
+        # class: `acquire` retries after a LeaseLostError, but must not retry after a LockTimeoutError, for example.
         if self.loss() is not None:
             assert self._error is not None
             raise self._error
@@ -208,7 +215,7 @@ class LeaseKeeper:
         if self._is_inherited:
             return
         # An exception such as KeyboardInterrupt or CancelledError should not be delayed for long.
-        is_interrupted = not isinstance(error, Exception | None)
+        is_interrupted = error is not None and not isinstance(error, Exception)
         is_orderly = self._is_acquired and self._error is None and not is_interrupted
         self.stop()
         # A coroutine that is being closed must not suspend again.
@@ -322,15 +329,15 @@ class LeaseKeeper:
         self._tasks.append(task)
 
     def _request_lease(self) -> Routine[None]:
-        ttl, call_timeout, name, label, timeout = self.terms
+        terms = self.terms
         sent_at = self._driver.boot_time()
         revision = 0
         request = None
-        if name is None:
-            yield from self._call("grant", call_timeout, ttl=ttl)
+        if terms.name is None:
+            yield from self._call("grant", terms.call_timeout, ttl=terms.ttl)
         else:
-            arguments = {"ttl": ttl, "name": name, "label": label, "wait": timeout > 0}
-            revision, request = yield from self._call("acquire", call_timeout, **arguments)
+            arguments = {"ttl": terms.ttl, "name": terms.name, "label": terms.label, "wait": terms.timeout > 0}
+            revision, request = yield from self._call("acquire", terms.call_timeout, **arguments)
             if revision == 0:
                 # The lock is taken and this caller does not wait. The command has returned the holder's request.
                 raise LockTimeoutError(f"{self._subject} is held by {request.label}")
@@ -357,7 +364,9 @@ class LeaseKeeper:
             self.request = request
         if request is not None and request.is_broken:
             self._fail(LeaseLostError("an admin has broken the lock"))
-        is_fresh = self.expires_in >= (1 - _ENTER_UNTIL) * self.terms.ttl
+        # To use the lock, the waiter needs the part of the ttl that comes after `_ENTER_UNTIL`.
+        seconds_needed = (1 - _ENTER_UNTIL) * self.terms.ttl
+        is_fresh = self.expires_in >= seconds_needed
         is_usable = self.request is None or (self.request.is_held and is_fresh)
         if is_usable and not self._is_acquired:
             self._is_acquired = True
@@ -374,9 +383,11 @@ class LeaseKeeper:
         interval = _RENEW_AT * ttl
         if self.terms.name is not None:
             interval = min(interval, _LOCK_RENEWAL_INTERVAL_MAX)
+        # A renewal is due `interval` seconds after the last successful one was sent. The lease then has this long left.
+        left_when_due = ttl - interval
         while True:
-            # Sleep until `interval` seconds after the last successful renewal was sent.
-            yield driver.now() + max(self.expires_in - (ttl - interval), 0)
+            # Sleep until the next renewal is due.
+            yield driver.now() + max(self.expires_in - left_when_due, 0)
             if self.is_abandoned and not self._is_stopped:
                 logger.warning(
                     "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
@@ -402,14 +413,20 @@ class LeaseKeeper:
         Each renewal also reports that item, so the watch only makes the handoff faster. After an error, this routine
         triggers a renewal, which finds out whether the lease is lost.
         """
+        # The table is stored as a *space*, a sorted map of encoded records; see `zmqraft.replicated.store.records`.
         key = encode_key(self.id)
         next_key = key + b"\0"  # The range from `key` to `next_key` contains only `key`.
         codec = locks_codec()
         renewer = self._tasks[0]  # `_open` starts the renewals first.
         revision = self._revision
+        # `revision` says which changes have been seen. `position` is the place in the log that the leader has reported
+        # with that revision, if any. It spares the leader a search.
         position = None
         while self._error is None and self._is_queued:
-            watch = partial(WatchTable, f"{LOCKS}.requests", key, next_key, revision, position)
+            # `Call.of` takes a function that builds the request.
+            watch = partial(
+                WatchTable, space=f"{LOCKS}.requests", start=key, stop=next_key, revision=revision, position=position
+            )
             try:
                 response = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
             except RequestTimeoutError:
@@ -420,10 +437,12 @@ class LeaseKeeper:
                 revision = self._revision
                 position = None
                 continue
-            _, revision, changes, _ = response.value
+            # See `WatchTable` for the layout of the value.
+            _after, revision, changes, _defaults = response.value
             position = response.position
             if not changes:
                 continue
+            # Only the latest `RecordChange` matters. Its last field is the new record, or None after a deletion.
             _, _, record = changes[-1]
             if record is not None:
                 self._on_request(codec.decode(record))

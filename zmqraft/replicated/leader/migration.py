@@ -8,6 +8,8 @@ A *migration* is a generator of transactions (`Step`) for one top-level object. 
 
 The executor runs the steps one at a time, between the calls of clients. A new leader plans the migration again, based
 on what was committed.
+
+A *space* is a named map of encoded records in the replicated state; see `zmqraft.replicated.store.records`.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decod
 #: The number of records that one step converts.
 _CHUNK: Final = 500
 
-#: Returns the current state, as its spaces by name.
-Spaces = Callable[[], Mapping[str, Space]]
+#: A function that returns the current state, as its spaces by name.
+GetSpaces = Callable[[], Mapping[str, Space]]
 #: A generator that yields each step, and is then sent whether that step has succeeded.
 Migration: TypeAlias = Generator["Step", bool, None]
 
@@ -55,36 +57,46 @@ class Step(NamedTuple):
 
 
 def migrate(
-    catalog: Catalog, name: str, spaces: Spaces, alive: Collection[str], unconverted_timers: dict[str, int]
+    catalog: Catalog, name: str, get_spaces: GetSpaces, alive: Collection[str], unconverted_timers: dict[str, int]
 ) -> Migration:
-    """Yield the steps that the data of an object needs. ``spaces`` returns the state after the steps so far.
+    """Yield the steps that the data of an object needs. ``get_spaces`` returns the state after the steps so far.
 
-    ``alive`` has the ids of the members that are running. ``unconverted_timers`` is an output: for each command, an
-    upgrade stores there how many of its timers have arguments that ``upgrade()`` has not looked at.
+    ``alive`` has the ids of the members that are running.
+
+    ``unconverted_timers`` is an output. A timer stores the arguments for its command, and ``upgrade()`` may have to
+    convert them. An upgrade counts the timers whose arguments ``upgrade()`` has not read, by the name of the command.
     """
     definition = catalog.definitions[name]
-    schema = read_schema(spaces(), name)
+    schema = read_schema(get_spaces(), name)
     if schema is not None and definition.version > schema.version:
         if lagging_members(schema, definition.version, alive):
             return
         upgrade = partial(_upgrade, catalog, definition, unconverted_timers)
-        is_ok = yield Step(f"{name}.upgrade", upgrade, is_upgrade=True)
-    else:
-        is_ok = definition.may_access(spaces())
-        # If the code adds anything to the stored schema, store the additions.
-        if is_ok and schema != _merged(definition, schema):
-            is_ok = yield Step(f"{name}.__init__", partial(_introduce, definition))
-    if not is_ok:
+        has_succeeded = yield Step(f"{name}.upgrade", upgrade, is_upgrade=True)
+        if not has_succeeded:
+            return
+    elif not definition.may_access(get_spaces()):
         return
+    elif schema != _merged(definition, schema):
+        # The code adds something to the stored schema, so store the additions.
+        has_succeeded = yield Step(f"{name}.__init__", partial(_introduce, definition))
+        if not has_succeeded:
+            return
+    yield from _convert_all(definition, get_spaces)
+
+
+def _convert_all(definition: Definition, get_spaces: GetSpaces) -> Migration:
+    """Convert the attributes that are collections in the code, but are stored as plain values."""
+    # The record of a `Table`, a `Queue` or a nested object is a *marker*. `MARKERS` has all three markers, and
+    # `COLLECTIONS` has only the first two.
     for path in definition.classes:
-        for key, marker in definition.initial.get(path, EMPTY).items():
-            # The record of a `Table` or `Queue` attribute is a marker. Convert the attributes that are collections in
-            # the code, but are stored as plain values.
-            if marker not in COLLECTIONS:
+        for key, initial_record in definition.initial.get(path, EMPTY).items():
+            if initial_record not in COLLECTIONS:
                 continue
-            stored = spaces().get(path, EMPTY).get(key)
-            if stored not in MARKERS:
-                yield from _convert(definition, path, key, marker)
+            stored_record = get_spaces().get(path, EMPTY).get(key)
+            is_plain_value = stored_record not in MARKERS
+            if is_plain_value:
+                yield from _convert(definition, path, key, marker=initial_record)
 
 
 def lagging_members(schema: Schema, version: int, alive: Collection[str]) -> list[str]:
@@ -126,11 +138,16 @@ def _upgraded(definition: Definition, schema: Schema, transaction: Transaction) 
     upgraded = _merged(definition, schema=None)
     # A layout is a set of fields with which instances of a class are stored.
     layouts = stored_layouts(transaction.spaces, definition.name, schema.defaults)
-    for name in sorted(layouts.keys() & schema.defaults.keys() & upgraded.fields.keys()):
+    # Only a class that has stored instances and old defaults, and that the new code still has, can keep a default.
+    stored_with_defaults = layouts.keys() & schema.defaults.keys()
+    for name in sorted(stored_with_defaults & upgraded.fields.keys()):
+        # The fields of the new class that at least one stored instance lacks.
         missing: set[str] = set()
+        new_fields = set(upgraded.fields[name])
         for layout in layouts[name]:
-            missing.update(field for field in upgraded.fields[name] if field not in layout)
-        kept = {field: data for field, data in schema.defaults[name].items() if field in missing}
+            missing |= new_fields.difference(layout)
+        old_defaults = schema.defaults[name]
+        kept = {field: data for field, data in old_defaults.items() if field in missing}
         if kept:
             upgraded.defaults[name] = upgraded.defaults.get(name, {}) | kept
     return upgraded._replace(members=schema.members, upgraded_at=transaction.revision)
@@ -147,6 +164,7 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
                 name = f"{path}.{key.decode()}"
                 _create_space(transaction, name, marker=data)
                 items = definition.initial.get(name, EMPTY)
+                # `items` is a `Space`, not a dict, so the linter's advice to drop `.keys()` does not apply.
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))
     schema = read_schema(transaction.spaces, definition.name)
@@ -155,10 +173,12 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
 
 def _create_space(transaction: Transaction, name: str, marker: bytes) -> None:
     """Start an empty space for the items of a `Table` or a `Queue`."""
-    # A `Write` without a key drops the space. If its data is True, it then creates one that keeps the insertion order,
-    # as a table needs. The space of a queue is created by its first item.
+    # A `Write` is a tuple (space, key, data). Without a key, it drops the whole space, and its data is a flag: whether
+    # to create an empty space that keeps the insertion order. A table needs that. The space of a queue is created by
+    # its first item.
+    no_key = None
     keeps_order = marker == TABLE
-    transaction.add((name, None, keeps_order))
+    transaction.add((name, no_key, keeps_order))
 
 
 def _upgrade(
@@ -171,7 +191,8 @@ def _upgrade(
     schema = read_schema(transaction.spaces, name)
     assert schema is not None
 
-    def run(_: Transaction) -> None:
+    # `Transaction.run` calls this function with `transaction` itself, and then records what the function has changed.
+    def call_upgrade(_: Transaction) -> None:
         transaction.draft(name).upgrade(schema.version)
         # Read each attribute that is a collection in the new code. If it is stored as a plain container, reading it
         # converts it. Doing that now lets a failed conversion fail the upgrade, instead of a later step.
@@ -182,8 +203,9 @@ def _upgrade(
         unconverted_timers.update(_store_timer_arguments(catalog, transaction))
 
     try:
-        transaction.run(run)
+        transaction.run(call_upgrade)
     finally:
+        # Free the decoded values. The encoded records remain, so the code below can still read and write them.
         transaction.release()
     if leftover := next(compatibility.leftovers(definition, schema, transaction.spaces), None):
         raise SchemaError(leftover)
@@ -214,7 +236,8 @@ def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> Counte
                 raise SchemaError(f"it would leave a timer whose arguments do not fit {timer.name}: {error}") from None
             timers.replace_arguments(transaction, timer_id, transaction.scope.encode_again(arguments))
         elif timer_id in older and target.is_gated:
-            # A command that is not gated accepts arguments of any version, so its timers need no conversion.
+            # A *gated* command accepts only arguments of its own version (see `check_code`), so the arguments of this
+            # older timer may need a conversion.
             has_arguments = bool(parse(timer.arguments).children)
             if has_arguments:
                 unconverted[timer.name] += 1
@@ -227,6 +250,8 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Mi
     Only the last step replaces the attribute's record with ``marker``, so an interrupted conversion loses nothing.
     """
     name = f"{path}.{key.decode()}"
+    # The scope that decodes and encodes the items. This one is a placeholder: the real one needs a transaction, so
+    # `begin` creates it, and the later `copy` steps share it.
     scope = definition.codec.scope()
     # The keys and values that remain to be copied. The items of a queue get consecutive numbers as their keys.
     pending: deque[tuple[Any, Any]] = deque()

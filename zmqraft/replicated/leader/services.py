@@ -1,4 +1,7 @@
-"""`Services`, which all parts of the leader use, and `reject`, which handles a call that the leader cannot run."""
+"""`Services`, which all parts of the leader use, and `reject`, which handles a call that the leader cannot run.
+
+A *space* is a named map of encoded records in the replicated state; see `zmqraft.replicated.store.records`.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +54,9 @@ class Services:
     verify: Callable[[Store], None] = lambda _: None
     #: Whether a test controls the wall clock, which the cluster time then follows exactly.
     is_time_frozen: bool = False
-    #: Only set for a test peer. The executor passes it the cluster time until which it is idle, in microseconds. The
-    #: function may advance the wall clock up to that time, and returns whether it did.
+    #: Only set for a test peer. An idle executor calls this function with the cluster time of its next work. Unlike the
+    #: other times here, that time is in microseconds. The function may advance the wall clock up to that time, and
+    #: returns whether it did.
     skip_idle_time: Callable[[float], bool] | None = None
 
 
@@ -76,9 +80,13 @@ def reject(
 ) -> CallRejection:
     """Decide how to answer a call that this leader cannot run.
 
-    Either the leader's code lacks the method, in which case ``target`` is None. Or the code of the caller or of the
-    leader does not fit the stored schema. The call is postponed if an upgrade or another leader may help, and refused
-    otherwise.
+    There are three cases:
+
+    - The leader's code lacks the method. ``target`` is then None.
+    - The code of the caller or of the leader does not fit the stored schema.
+    - Both fit, but the leader has not stored the object yet; see `migration`.
+
+    The call is postponed if a migration or another leader may help, and refused otherwise.
 
     ``code`` is the caller's encoded `Code`, or None if it need not be checked, as for a timer.
     """
@@ -93,23 +101,29 @@ def reject(
     except SchemaError as error:
         return CallRejection(refusal(error))
     # The caller's code fits, so find out what is wrong with the leader's code.
+    # If the call is refused in the end, the caller gets an error of this class.
     error_class = SchemaError
-    try:
-        if target is None:
-            raise SchemaError(f"the code of {leader} has no {_describe_missing(services.catalog, name)}")
-        check_code(schema, root, target.definition.code, leader)
-        reason = f"the leader has not stored {root} yet"
-        is_temporary = True
-    except SchemaError as error:
-        reason = str(error)
-        is_temporary = isinstance(error, UpgradePendingError)
-        error_class = type(error)
+    if target is None:
+        reason = f"the code of {leader} has no {_describe_missing(services.catalog, name)}"
+        is_temporary = False
+    else:
+        try:
+            check_code(schema, root, target.definition.code, leader)
+        except SchemaError as error:
+            reason = str(error)
+            is_temporary = isinstance(error, UpgradePendingError)
+            error_class = type(error)
+        else:
+            reason = f"the leader has not stored {root} yet"
+            is_temporary = True
     find_successor = partial(manifests.successor, spaces, name, services.peer_id)
     now = services.now()
+    # The clock knows which members are reachable, because they report their wall clocks to it.
     successor = find_successor(clock.candidates(members, now))
     if is_temporary or successor is not None:
         return CallRejection(POSTPONED + reason.encode(), successor)
-    # A suitable member may not be a candidate yet, because it has not reported to this leader, or was just asked.
+    # Also wait for a suitable member that is no candidate now. It may not have reported to this leader yet, or it may
+    # already have been asked to take over the leadership.
     if find_successor(clock.awaited(members, now)) is not None:
         return CallRejection(POSTPONED + reason.encode())
     return CallRejection(refusal(error_class(f"the call was not run: {reason}")))

@@ -282,6 +282,7 @@ class Member(HostedMachine):
         return self._can_snapshot and self._history.wants_snapshot(self.replica.state, wall_seconds)
 
     def snapshot_size(self) -> int:
+        # A *space* is a named map of encoded records; see `zmqraft.replicated.store.records`.
         spaces = self.replica.state.store.spaces.values()
         if not self._can_snapshot:
             return 0
@@ -510,8 +511,8 @@ class Member(HostedMachine):
     def _tick_without_leader(self, now: float) -> None:
         """Run the periodic work of a peer that has no `Leader`.
 
-        If another cluster keeps this peer from being admitted, log that. If this peer is elected but cannot lead,
-        because its replica has failed, transfer the leadership.
+        If another cluster keeps this peer from being admitted as a voter (see `Admission`), log that. If this peer is
+        elected but cannot lead, because its replica has failed, transfer the leadership.
         """
         cluster = self._host.cluster()
         if not cluster.is_admitted:

@@ -103,6 +103,7 @@ class RaftPeer(Protocol):
     @property
     def error(self) -> BaseException | None: ...
     @property
+    # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
     def is_admitted(self) -> bool: ...
     def on(self, event: str, callback: Callable[..., object]) -> object: ...
     def start(self) -> None: ...
@@ -202,6 +203,7 @@ class Node:
     @property
     def failed_upgrades(self) -> list[str]:
         """The objects whose upgrade has failed with the code of this process. Failures of other code are ignored."""
+        # A *space* is a named map of encoded records; see `zmqraft.replicated.store.records`.
         spaces = self.replica.state.store.spaces
         failed = []
         for name, definition in self.catalog.definitions.items():

@@ -926,6 +926,7 @@ class Engine:
         if raft.is_admitted and raft.configuration is not self.writer.stored_configuration:
             self.writer.store_configuration()
         self._update_links(now)
+        # *Held* requests are the client requests that were buffered during a leadership transfer.
         self.transfer.release_held_requests(now)
         self.clients.tick(now)
         if (notice := self._disk.next_notice(now)) is not None:

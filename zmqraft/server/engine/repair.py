@@ -11,6 +11,8 @@ that the entry was never committed. In periodic *rounds*, it asks all members fo
 
 Meanwhile, the peer serves its own intact entries, so that members with different corrupt entries repair each other. See
 Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
+
+A peer that has started without data may vote only after its *admission*; see docs/protocol.md, "Admission".
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ from zmqraft.storage.recovery.repair import (
     drop_uncommitted,
     find_corrupt_entries,
     read_intact,
-    repair_entries,
     restore_entries,
+    restore_or_drop_entries,
 )
 from zmqraft.storage.snapshot.context import parse_context, validate_incoming
 
@@ -139,15 +141,18 @@ class Repair:
                 self.urls[peer.id] = peer.url
         self._snapshot = SnapshotFile.open(settings.data.snapshot_path, fs=fs)
         if corrupt.last <= self._snapshot.index:
-            # Entries that the snapshot covers are not needed, so the error must concern the structure of their file. A
-            # newer snapshot would not restore that structure.
+            # Opening the log does not need the entries that the snapshot covers. If it has failed on them anyway, their
+            # file is damaged beyond the content of these entries. Neither copies nor a newer snapshot would help.
             self._snapshot.close()
             raise error
         self._settings = settings
         self._state = state
         self._random = random
         self._fs = fs
+        # The stored record of how this peer has joined the cluster. The repair needs the former members from it, and
+        # whether the state machine is *exclusive* (the only writer of the log), which is part of each routing id.
         self._record = AdmissionRecord.decode(state.admission)
+        # The run id, which identifies a process in Raft messages, is empty because the repair sends no such messages.
         self._identities = Identities(settings.id, state.cluster_id, run_id=b"", is_exclusive=self._record.is_exclusive)
         self._path = corrupt.path
         self._first_index = max(corrupt.first, self._snapshot.index + 1)
@@ -226,8 +231,9 @@ class Repair:
         secret = self._settings.secret
         for peer_id in self.urls:
             self._request_copy(peer_id)
-            is_peer = False  # The member list is enough; a peer's request would also return the log position.
-            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
+            # Ask as a client does, since the member list is enough. A peer's request would also return log positions.
+            asks_as_peer = False
+            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, asks_as_peer)
             self._send(peer_id, _CONFIG_TAG, request)
 
     def _send(self, peer_id: str, tag: bytes, frames: list[bytes]) -> None:
@@ -247,8 +253,13 @@ class Repair:
         """Request the leader's committed entries in the corrupt range."""
         previous_index = self._next_index - 1
         count = self._last_index - previous_index
-        position = (previous_index, count, None)  # no snapshot offset
-        self._send(leader_id, _ENTRIES_TAG, encode_position(self._settings.secret, position, is_zmqraft=False))
+        self._send(leader_id, _ENTRIES_TAG, self._encode_entries_request(previous_index, count))
+
+    def _encode_entries_request(self, previous_index: int, count: int) -> list[bytes]:
+        """Encode a RequestEntries for ``count`` entries after ``previous_index``."""
+        snapshot_offset = None
+        # Use zmq-raft's form, because `_receive_committed` reads one frame per entry, not packed entries.
+        return encode_position(self._settings.secret, (previous_index, count, snapshot_offset), is_zmqraft=False)
 
     # --- responses --------------------------------------------------------------------------------------------------
 
@@ -340,7 +351,7 @@ class Repair:
 
     def _receive_log_info(self, peer_id: str, response: list[bytes]) -> None:
         values = Protocols.REQUEST_LOG_INFO.decode_response(response)
-        is_leader, _, term, first_index, last_applied, _, last_index, *_ = values
+        is_leader, _leader_id, term, first_index, last_applied, _commit_index, last_index, *_ = values
         if not is_leader:
             return
         if last_index < self._next_index and term >= self._state.current_term:
@@ -349,8 +360,10 @@ class Repair:
             drop_uncommitted(self._path, self._next_index, fs=self._fs)
             self.is_done = True
         elif first_index > self._next_index:
+            # `describe` puts the peer's id before this text, and "them" refers to the entries that are being fetched.
             self._reasons[peer_id] = f"has compacted them. If no snapshot arrives: {RESYNC_REMEDY}"
         elif last_applied >= self._next_index:
+            # The leader has applied an entry at this index, so that entry is committed.
             self._request_committed(peer_id)
 
     def _receive_committed(self, peer_id: str, message_id: bytes, response: list[bytes]) -> None:
@@ -358,14 +371,18 @@ class Repair:
         last_index = last_index or 0
         if status in (constants.ENTRIES_MORE, constants.ENTRIES_SNAPSHOT):
             # A count of 0 ends the stream. The next round asks for whatever is still missing.
-            stop = encode_position(self._settings.secret, (last_index, 0, None), is_zmqraft=False)
+            stop = self._encode_entries_request(previous_index=last_index, count=0)
             self._requests.append((peer_id, [message_id, *stop]))
-        if status not in (constants.ENTRIES_MORE, constants.ENTRIES_LAST) or len(frames) > last_index:
+        if status not in (constants.ENTRIES_MORE, constants.ENTRIES_LAST):
             return
-        committed = self._needed(EntryBatch.from_frames(last_index - len(frames) + 1, frames))
+        first_index = last_index - len(frames) + 1
+        if first_index < 1:
+            # The response is malformed, because log indexes start at 1.
+            return
+        committed = self._needed(EntryBatch.from_frames(first_index, frames))
         if committed is None:
             return
-        if repair_entries(self._path, committed, fs=self._fs):
+        if restore_or_drop_entries(self._path, committed, fs=self._fs):
             self._advance(len(committed))
         else:
             # The leader has committed other entries, so the corrupt ones were dropped.

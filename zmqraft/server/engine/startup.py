@@ -1,6 +1,8 @@
 """Recovery of the Raft core from a peer's durable state at startup.
 
 See docs/protocol.md, "Startup". Where the state file and the log disagree, the log takes precedence.
+
+A peer that has started without data may vote only after its *admission*; see docs/protocol.md, "Admission".
 """
 
 from __future__ import annotations

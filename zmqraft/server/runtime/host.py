@@ -10,6 +10,8 @@ In the other direction, `interface.MachineHost` is what a state machine may use 
 
 The *commit loop* (``_speedups/commit_loop.pyx``) is an optional, compiled fast path. While the cluster is steady, it
 runs the iterations in place of the host and the engine, mostly without the GIL.
+
+A peer that has started without data may vote only after its *admission*; see docs/protocol.md, "Admission".
 """
 
 from __future__ import annotations

@@ -287,7 +287,7 @@ class PeerSockets:
             now = time.monotonic()
             if now >= self.link_deadline:
                 self._maintain_links(now, started_at)
-        # The reader may hold frames that the commit loop has taken from the ROUTER but not handled.
+        # The reader's *held* frames are those that the commit loop has taken from the ROUTER but not handled.
         if self.router in readable or self._must_check_sizes or engine.clients.reader.held_count:
             self._drain_router()
         if self._reads.deadline <= time.monotonic():
@@ -329,8 +329,8 @@ class PeerSockets:
                 return
             # The reader has stopped in the middle of a message that has more frames than any legitimate one. Read one
             # more frame to find out which connection sent it.
-            frame = self.router.recv(copy=False)
-            limits.disconnect(source_of(frame))
+            # Do not keep the frame in a variable: it may be huge, and would stay in memory while this loop continues.
+            limits.disconnect(source_of(self.router.recv(copy=False)))
             # A leader must return now, to send its heartbeats. A follower keeps reading, because the leader's
             # heartbeats are queued behind this message. If it returned without them, it could start an election.
             if engine.raft.is_leader:

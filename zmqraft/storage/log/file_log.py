@@ -495,7 +495,7 @@ class FileLog(IndexedLog):
             spare.close()
 
     def truncate_after(self, index: int) -> None:
-        if not self._is_truncation(index):
+        if not self._check_truncation(index):
             return
         self._wait_for_sync()
         with self.writing(f"truncate after entry {index}"):

@@ -154,7 +154,7 @@ class IndexedLog(FailStop, LogBase):
             last_term = term
         return runs
 
-    def _is_truncation(self, index: int) -> bool:
+    def _check_truncation(self, index: int) -> bool:
         """Return whether there are entries after ``index``. Raise ValueError if ``index`` is below the snapshot."""
         if index < self._snapshot.index:
             raise ValueError(f"cannot truncate after {index}: the log starts at {self.first_index}")

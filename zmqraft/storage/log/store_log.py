@@ -246,7 +246,7 @@ class StoreLog(IndexedLog):
                 self._unsynced.popleft()
 
     def truncate_after(self, index: int) -> None:
-        if not self._is_truncation(index):
+        if not self._check_truncation(index):
             return
         self.sync()
         self._delete_after(index)

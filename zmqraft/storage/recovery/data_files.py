@@ -1,7 +1,7 @@
 """Identify a path as a data directory, log or single file, and inspect file headers.
 
-Content takes precedence over the file name, so a copied or renamed file can still be inspected. Nothing is written,
-created or locked.
+An index file or a snapshot is recognized by its first bytes, so a copied or renamed file can still be inspected. Other
+files are identified by their name, or else by a guess from their first byte. Nothing is written, created or locked.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ _LOG: Final = "log"
 _SNAPSHOT: Final = "snap"
 _STATES: Final = ("raft.pers", "state.pers")
 
-#: The last token of a file's header, by its first token; see ``fs/token_file.py``.
+#: The header of an index file or a snapshot consists of segments, each named by a *token* of 4 bytes; see
+#: ``fs/token_file.py``. This maps the first token of a header to the token that ends the header.
 _LAST_TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
 #: The bytes with which a MessagePack map, and so a state file, can begin: fixmap, map 16 and map 32.
 _MAP_TYPE_BYTES: Final = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
@@ -98,6 +99,7 @@ def _kind_of_file(fs: FileSystem, path: str) -> PathKind:
         return PathKind.STATE
     if name.startswith(_SNAPSHOT):
         return PathKind.SNAPSHOT
+    # A state file has no token. A single byte is weak evidence, so this check comes after the names.
     if start and start[0] in _MAP_TYPE_BYTES:
         return PathKind.STATE
     raise StorageError(f"{path}: not an index file, snapshot or state file: it begins with {start!r}")
@@ -180,8 +182,9 @@ def _inspect_snapshot(fs: FileSystem, path: str) -> FileInfo:
 
 def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
     """Return a file's size and, if its header is readable, the locations of its segments."""
+    values: dict[str, Any] = {}
     with fs.open_scoped(path) as handle, contextlib.suppress(CorruptionError):
-        values: dict[str, Any] = {"fileSize": fs.size(handle)}
+        values["fileSize"] = fs.size(handle)
         first = fs.pread(handle, 4, 0)
         if first in _LAST_TOKENS:
             segments = read_segments(fs, handle, path, first, _LAST_TOKENS[first])
@@ -209,10 +212,12 @@ def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
             records += 1
             if not item.has_checksum:
                 has_checksums = False
-            # ``item.values`` has only the fields of the schema. The raw record also has the strings that identify the
-            # file's owner. Taking only strings leaves out the checksum, which is a number.
-            identity = {key: value for key, value in item.content.items() if isinstance(value, str)}
-            values.update({**identity, **item.values})
+            # Report the fields that identify the file's owner, too. They are only in the raw record (``item.content``),
+            # not among the fields of the schema (``item.values``). They are strings, so filter by type, which leaves
+            # out the record's checksum.
+            raw_strings = {key: value for key, value in item.content.items() if isinstance(value, str)}
+            values.update(raw_strings)
+            values.update(item.values)
     request_id = values.get("peersUpdateRequest")
     if isinstance(request_id, bytes):
         values["peersUpdateRequest"] = request_id_to_base64(request_id)

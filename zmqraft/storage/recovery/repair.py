@@ -149,7 +149,7 @@ def _restore_entry(file: IndexFile, start: int, copy: EntryBatch, *, is_committe
     return True
 
 
-def repair_entries(path: str, committed: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
+def restore_or_drop_entries(path: str, committed: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
     """Like `restore_entries`, but with copies that are known to be committed.
 
     A stored entry that differs from its copy was never committed, so the log is truncated before that entry.

@@ -23,7 +23,7 @@ from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.storage import FileLog, IndexFile
-from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries
+from zmqraft.storage.recovery.repair import find_corrupt_entries, restore_or_drop_entries
 from zmqraft.storage.recovery.verification import Severity, verify
 
 #: Each table spans more than two sectors of 4,096 bytes, so that damage can hit offsets or checksums alone.
@@ -112,7 +112,7 @@ def open_repaired(disk: SimulatedDisk) -> tuple[FileLog, bool]:
         except CorruptionError as error:
             if (corrupt := find_corrupt_entries(error, fs=disk)) is None:
                 raise
-            repair_entries(corrupt.path, batch_of(*ENTRIES[corrupt.first - 1 : corrupt.last]), fs=disk)
+            restore_or_drop_entries(corrupt.path, batch_of(*ENTRIES[corrupt.first - 1 : corrupt.last]), fs=disk)
     raise AssertionError("the repair does not end")
 
 

@@ -15,7 +15,7 @@ from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage import IndexFile
-from zmqraft.storage.recovery.repair import find_corrupt_entries, read_intact, repair_entries, restore_entries
+from zmqraft.storage.recovery.repair import find_corrupt_entries, read_intact, restore_entries, restore_or_drop_entries
 
 DIRECTORY = "/data/log/00000/00/00"
 PATHS = [f"{DIRECTORY}/{first:014x}.rlog" for first in (1, 32)]
@@ -72,7 +72,7 @@ def test_truncates_at_uncommitted_corrupt_entry(closed: bool, difference: str) -
         "size": LogEntry(12, local.term, local.type, local.request_id, local.data + b"x"),
         "bit": LogEntry(12, local.term, local.type, local.request_id, local.data[:-1] + bytes([local.data[-1] ^ 1])),
     }[difference]
-    assert not repair_entries(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
+    assert not restore_or_drop_entries(PATHS[0], EntryBatch.from_entries([committed]), fs=disk)
     log = open_log(disk.crash(), 32)
     assert read_all(log) == entries[:11]
     log.append(EntryBatch.from_entries([committed]))
@@ -85,7 +85,7 @@ def test_rejects_entry_of_another_file() -> None:
     disk, _ = make_log(closed=True)
     before = disk.content(PATHS[0])
     with pytest.raises(CorruptionError, match="belongs to another file"):
-        repair_entries(PATHS[0], EntryBatch.from_entries([make_entry(33)]), fs=disk)
+        restore_or_drop_entries(PATHS[0], EntryBatch.from_entries([make_entry(33)]), fs=disk)
     assert disk.content(PATHS[0]) == before
 
 

@@ -82,7 +82,7 @@ _LEADER_TYPES = (
     constants.CONFIG_UPDATE,
     constants.REQUEST_ENTRIES,
 )
-#: Maximum number of held requests. Further requests are dropped, and their clients retry.
+#: Maximum number of *held* requests, which `hold` has buffered. Further requests are dropped, and their clients retry.
 _HELD_COUNT_MAX = 65536
 #: Maximum total size of held requests, in bytes.
 _HELD_SIZE_MAX = 64 * 1024 * 1024
@@ -124,7 +124,7 @@ class ClientRequests:
         self._limits = limits
         self._clock = clock
         self._dropped = dropped
-        # Returns the admission fields of a poll response.
+        # Returns the fields of a poll response that a peer without data needs to decide when it may vote (`Admission`).
         self._handle_poll = handle_poll
         self.last_applied = last_applied
         self.replies = ReplyQueue()

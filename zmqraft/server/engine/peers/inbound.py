@@ -317,6 +317,7 @@ class InboundRpcs:
         if peer_id is None:
             return encode(self._limits.append_size_max, True)
         if peer_id != self._raft.id:
+            # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
             if url is not None and not self._raft.is_admitted:
                 self._identities.observe_leader(peer_id, url)
             self._identities.observe(peer_id, run_id, is_response=False)

@@ -200,6 +200,7 @@ class OutboundRpcs:
         if reason not in [*Rejection]:
             raise RemoteProtocolError(f"unknown rejection {reason[:100]!r}")
         self._identities.record_rejection(peer_id, Rejection(reason), responder_id[:100], now)
+        # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
         if reason == Rejection.NOT_ADMITTED:
             if (peer := self.peers.get(peer_id)) is not None:
                 peer.overdue_since = math.inf

@@ -28,19 +28,22 @@ _CONTEXT_SIZE_MAX = 1 << 30
 
 
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
-    """Return ``requests_expired_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
+    """Return what a snapshot at ``index`` must say about past requests, so that its receiver can detect duplicates.
 
-    A peer rejects updates whose request ids have timestamps up to ``requests_expired_until``, because it cannot tell
-    whether they are duplicates. If ``in_full`` is false, the ids are omitted to save space, and that time is raised to
-    cover them. It is not raised beyond the present, because the receiver would reject every update until then. So ids
-    with future timestamps are always listed.
+    The result is ``requests_expired_until`` and ``request_ids`` of the `SnapshotContext`. The first is a cutoff time: a
+    peer rejects every update whose request id has a timestamp up to the cutoff. So only later ids need to be listed.
+
+    If ``in_full`` is false, the cutoff is raised to the newest id, which makes the list shorter. But the cutoff is not
+    raised beyond the present, because the receiver would reject every update until then. Ids with future timestamps
+    therefore stay in the list.
     """
     requests = log.request_index
     if in_full:
         return requests.expired_until, requests.packed(index)
     omitted_until = min(requests.latest_seconds(index), int(requests.clock()))
     expired_until = max(requests.expired_until, omitted_until)
-    return expired_until, requests.packed(index, expired_until)
+    after_seconds = expired_until  # List only the ids that are newer than the cutoff.
+    return expired_until, requests.packed(index, after_seconds)
 
 
 class OutgoingSnapshot:
@@ -86,7 +89,10 @@ class OutgoingSnapshot:
     @property
     def has_more(self) -> bool:
         """Whether there is a chunk to send. An empty snapshot has one empty chunk."""
-        return not self._ends or self._next < self._size
+        if not self._ends:
+            # An unfinished transfer with nothing in flight must send a chunk, even an empty one, to get a reply.
+            return True
+        return self._next < self._size
 
     def next_chunk(
         self, size_max: int, secret: bytes, leader_id: str, term: int, removed: Iterable[str] = ()
@@ -102,6 +108,7 @@ class OutgoingSnapshot:
         if self._needs_reset:
             # A different size makes this look like a new transfer, so the follower discards its partial data.
             size = size + 1
+            # One byte is enough, because the real transfer starts again at offset 0 after the reply.
             chunk = chunk[:1]
         self._next += len(chunk)
         self._sent = max(self._sent, self._next)
@@ -124,9 +131,10 @@ class OutgoingSnapshot:
 
         ``offset`` is where the follower expects the next chunk; None means directly after these chunks.
 
-        If the follower is further than this transfer has sent, its data comes from another transfer, and it is forced
-        to discard that data. This matters because a zmq-raft follower resumes another leader's transfer if index, term
-        and size are equal, although the bytes may differ (tests/faults.md, row W5).
+        A follower that is further than expected may have data from another transfer, and is then forced to discard that
+        data. This matters because a zmq-raft follower resumes another leader's transfer if index, term and size are
+        equal, although the bytes may differ (tests/faults.md, row W5). So the plain form never skips ahead. The
+        extended form may skip ahead, but only over data that this transfer has sent.
 
         Raises:
             InvariantError: Fewer than ``count`` chunks are outstanding.
@@ -154,7 +162,8 @@ class OutgoingSnapshot:
             self._ends.clear()
             return True
         elif not self.is_extended or offset > self._sent:
-            # The follower may have data from another transfer.
+            # The follower is ahead, and may have data from another transfer: it may be a zmq-raft peer, or it has more
+            # than this transfer has ever sent.
             self._seek(0)
             self._needs_reset = True
         elif offset > self._next:
@@ -207,6 +216,8 @@ class Chunk:
         is_extended = frames[0] == constants.EXTENDED_INSTALL_SNAPSHOT
         protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
         _type, _secret, *fields = protocol.decode_request(frames)
+        # The fields of this class are in the order of the frames: up to `data` in the plain form, and up to `removed`
+        # in the extended form.
         chunk = cls(*fields)
         if not (chunk.index >= 1 and 1 <= chunk.index_term <= chunk.term):
             raise RemoteProtocolError(
@@ -264,7 +275,7 @@ class IncomingSnapshot:
         data = memoryview(chunk.data)
         context_size = chunk.context_size or 0
         # The first bytes of the transfer are the context. Writing to disk begins once the context is complete.
-        missing = context_size - len(self._context)
+        missing = context_size - len(self._context)  # Never negative: the next line adds no more than is missing.
         self._context += data[:missing]
         if self._receiver is None and len(self._context) == context_size:
             if chunk.context_size is not None:
@@ -275,7 +286,7 @@ class IncomingSnapshot:
         self.offset += len(data)
         if self._receiver is None:
             return self.offset
-        self._receiver.write(data[max(missing, 0) :])
+        self._receiver.write(data[missing:])
         if self.offset < chunk.size:
             return self.offset
         snapshot = self._receiver.finish()
@@ -288,8 +299,9 @@ class IncomingSnapshot:
         context = SnapshotContext.unknown(max(now_seconds, newest_seconds))
         if chunk.requests is not None:
             expired_until, request_ids = chunk.requests
-            # The time must be at least 1. At startup, a nonzero time in a context without peers is what marks the
-            # configuration as unknown.
+            # Keep `requests_expired_until` above 0. At startup, a context with neither peers nor this time looks like
+            # that of a new log. A nonzero time shows that a snapshot was installed, so that missing peers mean an
+            # unknown configuration; see `SnapshotContext.unknown`.
             context = SnapshotContext(request_ids=request_ids, requests_expired_until=max(expired_until, 1))
         if chunk.configuration is not None:
             index, peers = chunk.configuration
