@@ -20,7 +20,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.caller.call_queue import CallKind
 from zmqraft.replicated.caller.calls import CallerBase, Channel
-from zmqraft.replicated.caller.keeper import LeaseKeeper, LeaseTerms, acquire, locks_codec
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.messages import builtin_invocation, decode_result
 from zmqraft.replicated.store.locks import (
     LEASE_ID_LIMIT,
@@ -74,7 +74,7 @@ def exit_method(function: _F) -> _F:
 class LeaseBase:
     """Base class of the blocking and asyncio `Lease`."""
 
-    def __init__(self, channel: Channel, terms: LeaseTerms) -> None:
+    def __init__(self, channel: Channel, terms: Terms) -> None:
         self._channel = channel
         self._terms = terms
         self._is_used = False
@@ -253,10 +253,10 @@ class Lock(LockBase, Lease):
 class LockingBase(CallerBase):
     """Base class of the blocking and asyncio `Locking`. Calls for leases and locks ignore the idempotency key."""
 
-    def _lease_terms(self, ttl: float | timedelta) -> LeaseTerms:
+    def _lease_terms(self, ttl: float | timedelta) -> Terms:
         ttl = as_seconds(ttl)
         check_ttl(ttl)
-        return LeaseTerms(ttl=float(ttl), call_timeout=self._timeout)
+        return Terms(ttl=float(ttl), call_timeout=self._timeout)
 
     async def _grant_lease(self, ttl: float | timedelta) -> int:
         ttl = as_seconds(ttl)
@@ -267,14 +267,14 @@ class LockingBase(CallerBase):
 
     def _lock_terms(
         self, name: str, ttl: float | timedelta, timeout: float | timedelta | None, label: str | None
-    ) -> LeaseTerms:
+    ) -> Terms:
         if label is None:
             label = process_label()
         check_text("name", name)
         check_text("label", label)
         ttl = as_seconds(ttl)
         check_ttl(ttl, LOCK_TTL_MAX)
-        return LeaseTerms(
+        return Terms(
             ttl=float(ttl), call_timeout=self._timeout, name=str(name), label=str(label), timeout=_wait_seconds(timeout)
         )
 

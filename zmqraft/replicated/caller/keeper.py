@@ -67,7 +67,7 @@ def locks_codec() -> Codec:
     return codec_for([Locks], ())
 
 
-class LeaseTerms(NamedTuple):
+class Terms(NamedTuple):
     """The parameters of a lease or a lock. Times are in seconds."""
 
     ttl: float
@@ -80,7 +80,7 @@ class LeaseTerms(NamedTuple):
     timeout: float = 0.0
 
 
-async def acquire(channel: Channel, terms: LeaseTerms, holder: Callable[[], object]) -> LeaseKeeper:
+async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) -> LeaseKeeper:
     """Acquire a lease, and return its keeper. If this raises an exception, it releases whatever it has requested.
 
     ``holder`` is a weak reference to the user of the lease. Once it returns None, the lease is released, not renewed.
@@ -109,7 +109,7 @@ async def acquire(channel: Channel, terms: LeaseTerms, holder: Callable[[], obje
 class LeaseKeeper:
     """One lease, from the request for it to its release. The public methods are thread-safe."""
 
-    def __init__(self, channel: Channel, terms: LeaseTerms, holder: Callable[[], object]) -> None:
+    def __init__(self, channel: Channel, terms: Terms, holder: Callable[[], object]) -> None:
         self.id = channel.random.randrange(1, LEASE_ID_LIMIT)
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.

@@ -37,7 +37,7 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.caller.call_queue import REPLICA_LAG
 from zmqraft.replicated.caller.calls import CallerBase, callee_of, channel_of, check_wait
-from zmqraft.replicated.caller.keeper import LeaseKeeper, LeaseTerms, acquire
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, process_label
 from zmqraft.replicated.node.jobs import JobRecord
@@ -773,7 +773,7 @@ class Consumer(Generic[_T]):
         if not self._held_lease():
             # A prefetched job belongs to the lease that was lost.
             self._prefetched = None
-            self._lease = await acquire(self._channel, LeaseTerms(self._ttl, self._timeout), weakref.ref(self))
+            self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
 
     async def _on_schema_error(self, error: SchemaError, deadline: float) -> None:
         """Give back any job of the lease, and wait before the next call, because the leader has refused this code."""

@@ -19,7 +19,7 @@ from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.caller.call_queue import Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
-from zmqraft.replicated.caller.keeper import LeaseKeeper, LeaseTerms, acquire, locks_codec
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.caller.session import CallSession, Routing
 from zmqraft.replicated.leader import executor
 from zmqraft.replicated.leader.executor import Proposal
@@ -104,9 +104,9 @@ class LeaseCluster:
         return not any(self.leader.store.space(name).length for name in names)
 
     def lock(self, timeout: float = math.inf) -> Process:
-        return Process(self, LeaseTerms(TTL, 10.0, "job", f"process {len(self.processes)}", timeout))
+        return Process(self, Terms(TTL, 10.0, "job", f"process {len(self.processes)}", timeout))
 
-    def holder(self, terms: LeaseTerms | None = None) -> tuple[Process, LeaseKeeper]:
+    def holder(self, terms: Terms | None = None) -> tuple[Process, LeaseKeeper]:
         process = self.lock() if terms is None else Process(self, terms)
         self.run_until(lambda: process.keeper)
         assert process.keeper is not None
@@ -128,7 +128,7 @@ class Polled:
 class Process:
     """A `SessionDriver`, and an application that acquires one lease."""
 
-    def __init__(self, cluster: LeaseCluster, terms: LeaseTerms) -> None:
+    def __init__(self, cluster: LeaseCluster, terms: Terms) -> None:
         self.cluster = cluster
         self.keeper: LeaseKeeper | None = None
         self.error: BaseException | None = None
@@ -147,7 +147,7 @@ class Process:
         cluster.processes.append(self)
         self.step()
 
-    async def _acquire(self, channel: Channel, terms: LeaseTerms) -> None:
+    async def _acquire(self, channel: Channel, terms: Terms) -> None:
         self.keeper = await acquire(channel, terms, lambda: self)
 
     def new_signal(self) -> Polled:
@@ -207,7 +207,7 @@ def cluster() -> LeaseCluster:
     return LeaseCluster()
 
 
-LEASE = LeaseTerms(TTL, 10.0)
+LEASE = Terms(TTL, 10.0)
 
 
 def test_live_lease_survives_outage(cluster: LeaseCluster) -> None:
