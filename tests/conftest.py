@@ -42,7 +42,12 @@ _SLOWEST = (
     "integration/bench/test_commands.py",
     "integration/faults/test_hostile_clients.py",
     "simulation/test_simulator.py",
+    "unit/storage/recovery/test_damage.py",
     "integration/replicated/test_peer.py",
+    "unit/storage/test_crash_enumeration.py",
+    "integration/replicated/test_gate.py",
+    "integration/replicated/test_lifecycle.py",
+    "unit/storage/log/test_log_contract.py",
 )
 
 
@@ -105,6 +110,24 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
     with collector.path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Apply ``slow_except``: mark all cases of a test as slow, except those whose ids it names."""
+    cases = yield
+    if not isinstance(cases, list) or not cases:
+        return cases
+    marker = cases[0].get_closest_marker("slow_except")
+    if marker is None:
+        return cases
+    unknown_ids = set(marker.args) - {case.callspec.id for case in cases}
+    if unknown_ids:
+        raise ValueError(f"slow_except names ids that {cases[0].originalname} does not have: {sorted(unknown_ids)}")
+    for case in cases:
+        if case.callspec.id not in marker.args:
+            case.add_marker(pytest.mark.slow)
+    return cases
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -53,6 +53,7 @@ def test_page_shows_the_example() -> None:
     assert shown[1].strip() in (ROOT / "tests/unit/storage/log/test_store_log.py").read_text()
 
 
+@pytest.mark.slow_except("sqlite_snapshots.py")
 @pytest.mark.parametrize("log", [open_log, open_with_snapshots], ids=["sqlite_log.py", "sqlite_snapshots.py"])
 def test_restart_compaction_and_snapshot_install(tmp_path: Path, log: Callable[[Settings], LogStore]) -> None:
     cluster = [

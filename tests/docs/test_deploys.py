@@ -112,7 +112,8 @@ def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
     assert hosts.events("error") == []
 
 
-@pytest.mark.parametrize("groups", [["abc"], pytest.param(["a", "b", "c"], marks=pytest.mark.slow)], ids="+".join)
+@pytest.mark.slow
+@pytest.mark.parametrize("groups", [["abc"], ["a", "b", "c"]], ids="+".join)
 def test_upgrade(hosts: Hosts, groups: list[str]) -> None:
     hosts.call_timeout = 2
     hosts.deploy("abc")

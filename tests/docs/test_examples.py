@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from support.command import free_ports
 from support.local_cluster import cluster_settings, wait_for
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
@@ -55,6 +57,7 @@ def test_embedded_peer(tmp_path: Path) -> None:
         assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left b'library'", "Ada is in b'garden'"]
 
 
+@pytest.mark.slow
 def test_follow_log(tmp_path: Path) -> None:
     with cluster(tmp_path, 3) as ports:
         lines = run("follow_the_log.py", ports, tmp_path)
@@ -63,12 +66,14 @@ def test_follow_log(tmp_path: Path) -> None:
     assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
 
 
+@pytest.mark.slow
 def test_lock(tmp_path: Path) -> None:
     ports = [str(port) for port in free_ports(1)]
     tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
     assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
 
 
+@pytest.mark.slow
 def test_log_import_resumes(tmp_path: Path) -> None:
     with (
         cluster(tmp_path, 3, b"votes") as ports,

@@ -204,6 +204,7 @@ def test_log_layer_guide(pages: Pages) -> None:
     wait_for_copy(teas=3)
 
 
+@pytest.mark.slow
 def test_zmq_raft_example(pages: Pages) -> None:
     """Run it with a single peer. `interop/test_classes.py` runs it alongside its Node.js counterpart."""
     (program,) = blocks(pages.read("docs/from-zmq-raft.md"), "python")
@@ -214,6 +215,7 @@ def test_zmq_raft_example(pages: Pages) -> None:
     assert pages.run(command, input="Bob\n") == "Ada 1\nBob 1\nAda 2\nBob 2\n"
 
 
+@pytest.mark.slow
 def test_kv_commands(pages: Pages) -> None:
     """Run the commands of docs/coordination.md."""
     (pages.directory / "cluster.yaml").write_text(blocks(pages.read("docs/operations.md"), "yaml")[0])

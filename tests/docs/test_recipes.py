@@ -51,6 +51,7 @@ def test_page_matches_examples(name: str) -> None:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 
 
+@pytest.mark.slow
 def test_log_layer_testing_example() -> None:
     page = (ROOT / "docs/log-layer.md").read_text(encoding="utf-8")
     (snippet,) = re.findall(r"^```python\n(from words import.*?)^```$", page, re.MULTILINE | re.DOTALL)
@@ -200,6 +201,7 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     assert written() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["counter.py", *(pytest.param(name, marks=pytest.mark.slow) for name in ("visits_pysyncobj.py", "visits.py"))],

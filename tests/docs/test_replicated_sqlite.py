@@ -70,6 +70,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 def test_updates_are_deterministic() -> None:
     updates = [*SCHEMA, *REFUSED, statement("INSERT INTO users (name) VALUES (?) RETURNING id, x'ff'", "rollback")]
     queries = [statement("SELECT * FROM users"), statement("SELECT count(*) FROM events")]

@@ -104,6 +104,7 @@ def outcome(codec: Codec, data: bytes) -> object:
     return again
 
 
+@pytest.mark.slow_except("same classes")
 @pytest.mark.parametrize("codecs", [CODECS, OTHER_CODECS], ids=["same classes", "other versions"])
 def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> None:
     def draw(random: Random) -> bytes:
@@ -303,6 +304,7 @@ def test_refuses_distinct_hashes_with_one_probe_sequence(codec: Codec) -> None:
         codec.encode(dict.fromkeys(keys))
 
 
+@pytest.mark.slow_except("171-300")
 @pytest.mark.parametrize(("tag", "count"), [(layout.DICT, 300), (layout.SET, 1500)])
 def test_builds_count_probes_alike(tag: int, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Registry, "check_keys", lambda *_: None)

@@ -904,6 +904,7 @@ def run_seed(seed: int) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_every_call_succeeds_unless_the_docs_name_a_reason() -> None:
     events: Counter[str] = Counter()
     for seed in SEEDS:

@@ -65,6 +65,7 @@ def check(seed: int, workload: Workload) -> None:
     )
 
 
+@pytest.mark.slow_except("log")
 @pytest.mark.parametrize("workload", [Workload(), OBJECTS], ids=["log", "objects"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
     """Run 4 new seeds. `.ci/run` runs hundreds."""
@@ -121,6 +122,7 @@ def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str])
     assert not missing
 
 
+@pytest.mark.slow
 def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """The network is patched to lose no messages. Without the delivery check, the run would pass."""
     seed = next(
@@ -132,12 +134,14 @@ def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "loss" in result.message
 
 
+@pytest.mark.slow_except("7000002349")
 @pytest.mark.parametrize("run", [7000001082, 7000002349])
 def test_wiped_candidate_may_vote_again(run: int) -> None:
     """In these runs, it loses its disk before any other peer has reached its term."""
     assert run_seed(run).violation is None
 
 
+@pytest.mark.slow
 def test_wipe_spares_quorum_of_partly_written_change() -> None:
     """In this run, the leader loses power while it writes a promotion, whose quorum needs the victim."""
     assert run_seed(8000002126).violation is None
@@ -180,6 +184,7 @@ def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path:
     assert "RequestVote" in trace.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0.0)
     assert command.main(["--seeds", "3"]) == 0

@@ -6,6 +6,7 @@ Imports inside functions and under TYPE_CHECKING count, too.
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import importlib.util
 import re
@@ -38,9 +39,22 @@ def module_name(path: Path) -> str:
 MODULES = {module_name(path): path for path in sorted(ROOT.rglob("*.py")) if "_speedups" not in path.parts}
 
 
+@functools.cache
+def nodes_of(source: str) -> tuple[ast.AST, ...]:
+    """Return all nodes of the syntax tree. Several tests read the whole package, so the result is cached."""
+    return tuple(ast.walk(ast.parse(source)))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _free_syntax_trees() -> Iterator[None]:
+    """The cached trees would slow down each garbage collection in later tests."""
+    yield
+    nodes_of.cache_clear()
+
+
 def imports(source: str, package: str) -> Iterator[str]:
     """Yield the modules of zmqraft that some source code imports."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in MODULES)
         elif isinstance(node, ast.ImportFrom):
@@ -105,7 +119,7 @@ def uses_of_engine(source: str, package: str) -> set[str]:
     """Return the imports and attributes by which some source code could reach `Engine` or `Raft`."""
     modules = set(imports(source, package))
     found = {name for name in modules if name.startswith(("zmqraft.server.engine", "zmqraft.core.raft"))}
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         match node:
             case ast.Attribute(_, "engine" | "raft" as name) | ast.alias("Engine" | "Raft" | "Host" as name):
                 found.add(name)
@@ -143,7 +157,7 @@ DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields
 def foreign_private_names(source: str) -> set[str]:
     """Return the private names that a module uses, but does not define. A subclass may use those of its bases."""
     used, defined = set(), set()
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Name(name, ast.Store()):
                 defined.add(name)

@@ -61,6 +61,7 @@ def test_asyncio_client_rejects_proactor_loop(monkeypatch: pytest.MonkeyPatch) -
         asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_program_of_the_windows_job(tmp_path: Path) -> None:
     path = Path(__file__).parents[1] / "windows_client.py"
     with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:

@@ -83,6 +83,7 @@ def test_progress_bar_on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert b"b is the leader" in shown
 
 
+@pytest.mark.slow
 def test_interrupt_cleans_up(temporary: dict[str, str]) -> None:
     with Process(*ZMQRAFT, "demo", env=temporary) as process:
         assert process.readline().startswith(f"{describe_version()}: starting three peers in ")

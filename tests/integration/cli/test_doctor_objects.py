@@ -285,6 +285,7 @@ def test_undecodable_job(hosts: Hosts) -> None:
     hosts.expect()
 
 
+@pytest.mark.slow
 def test_rolling_deploys(hosts: Hosts) -> None:
     hosts.urls |= {"b": free_url(), "c": free_url()}
 

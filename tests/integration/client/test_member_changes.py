@@ -33,6 +33,7 @@ def urls(tmp_path: Path) -> Iterator[dict[str, str]]:
         yield {each.id: each.url for each in settings}
 
 
+@pytest.mark.slow_except("blocking")
 def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, str]) -> None:
     async def scenario() -> None:
         async with clients.ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
@@ -44,6 +45,7 @@ def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, st
     clients.run(scenario(), count_descriptors=False)
 
 
+@pytest.mark.slow_except("asyncio")
 def test_transfers_leadership(clients: Clients, urls: dict[str, str]) -> None:
     async def transfer(client: Any, peer_id: str | None) -> str:
         """Retry, because a transfer may time out on a busy machine."""

@@ -29,6 +29,7 @@ from zmqraft.server.engine.engine import Engine
 TIMEOUT_S = 20.0
 
 
+@pytest.mark.slow_except("paused")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
 def test_clients_fail_over_without_waiting_for_timeout(tmp_path: Path, number: signal.Signals) -> None:
     with ProcessCluster(tmp_path, 3) as cluster:
@@ -75,6 +76,7 @@ class _ProxiedCluster(ProcessCluster):
         return self.urls[peer_id] if link is None else f"tcp://127.0.0.1:{link.port}"
 
 
+@pytest.mark.slow
 def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
     with Links() as links, _ProxiedCluster(tmp_path, links) as cluster:
         cluster.start(env=PROXIED)

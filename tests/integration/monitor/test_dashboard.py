@@ -47,6 +47,7 @@ def take_screenshots(page: Page, name: str) -> None:
             page.screenshot(Path(directory, f"{name}-{width}.png"))
 
 
+@pytest.mark.slow
 def test_tracks_failover_and_membership(tmp_path: Path) -> None:
     settings = {each.id: each for each in cluster_settings(tmp_path, 3)}
     urls, www = dict(settings["1"].peer_urls), WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])

@@ -116,6 +116,7 @@ def test_leader_without_method_hands_over(cluster: EmbeddedCluster) -> None:
     assert client.query(Extended.half) == 1
 
 
+@pytest.mark.slow
 def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) -> None:
     """Otherwise, calls of new methods would fail after each election of a rolling deploy."""
     deploy(cluster, Old)
@@ -131,6 +132,7 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) 
     assert client.apply(Extended.double) > 1
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("is_query", [False, True])
 def test_call_outlasts_failed_handover(
     cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch, is_query: bool
@@ -153,6 +155,7 @@ def test_call_outlasts_failed_handover(
     assert "begin" not in vars(transfer)
 
 
+@pytest.mark.slow
 def test_leadership_does_not_bounce(cluster: EmbeddedCluster) -> None:
     """After a rename, no code has both commands. Leadership only moves to the newer code."""
     deploy(cluster, Old)
@@ -251,6 +254,7 @@ def test_client_reads_recorded_default_whichever_code_leads(single: EmbeddedClus
         assert client.query(KeyValue.get, "ada") == next(KeyValue.watch(client)).value == third("Ada", "free")
 
 
+@pytest.mark.slow_except("a")
 @pytest.mark.parametrize("ids", ["a", "abc"])
 def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str) -> None:
     old, new = user_class(), user_class("email")
@@ -307,6 +311,7 @@ def read_everywhere(cluster: KeyValueCluster, expression: str) -> list[Any]:
     return [cluster.evaluate(peer_id, f"peer.refresh() or {expression}") for peer_id in cluster.ids]
 
 
+@pytest.mark.slow
 def test_edited_command_keeps_committed_data(tmp_path: Path) -> None:
     code = """
 class Account(Replicated):
@@ -328,6 +333,7 @@ objects.append(account := Account())
         assert cluster.evaluate("a", "peer.apply(account.pay, 400) or account.balance") == 550
 
 
+@pytest.mark.slow
 def test_upgrade_runs_once_across_restarts(tmp_path: Path) -> None:
     code = """
 class Account(Replicated):

@@ -532,6 +532,7 @@ def test_run_on_one_stops_when_peer_fails(tmp_path: Path) -> None:
         assert (process.finish(), process.output) == (0, ["cancelled", "failed"]), process
 
 
+@pytest.mark.slow
 def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
     peers = {peer_id: free_url() for peer_id in "abc"}
     with contextlib.ExitStack() as stack:

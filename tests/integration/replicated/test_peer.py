@@ -62,6 +62,7 @@ def replace_lost_session(observer: Observer, shop: Shop) -> None:
         observer.apply(shop.add, 0)
 
 
+@pytest.mark.slow_except("a")
 @pytest.mark.parametrize("ids", ["a", "abc"])
 def test_logs_new_cluster_once(tmp_path: Path, caplog: pytest.LogCaptureFixture, ids: str) -> None:
     with EmbeddedCluster(tmp_path, ids) as cluster:
@@ -121,6 +122,7 @@ def test_named_and_nested_objects(single: EmbeddedCluster) -> None:
         single.client().apply(Shop.add)
 
 
+@pytest.mark.slow
 def test_large_values(cluster: EmbeddedCluster) -> None:
     """They exceed the size of a batch, and of a chunk of the snapshot that an observer copies."""
     cluster.start()
@@ -146,6 +148,7 @@ def test_calls_wait_for_quorum(cluster: EmbeddedCluster) -> None:
         assert result.result() == 1
 
 
+@pytest.mark.slow_except("b")
 @pytest.mark.parametrize("leader_id", ["a", "b"])
 def test_timeouts_fire_while_raft_thread_hangs(cluster: EmbeddedCluster, leader_id: str) -> None:
     peer, shop = cluster.start()
@@ -162,6 +165,7 @@ def test_timeouts_fire_while_raft_thread_hangs(cluster: EmbeddedCluster, leader_
     assert once.apply(shop.add) == shop.total == 3
 
 
+@pytest.mark.slow
 def test_peer_never_dials_itself(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind NAT, its own address may be unreachable. This covers the start, failovers and the loss of the quorum."""
     dialed, connect = defaultdict(set), Driver._connect
@@ -222,6 +226,7 @@ def test_decorated_commands_keep_their_names(single: EmbeddedCluster) -> None:
     assert single.client().apply(Account.deposit, 100) == 100
 
 
+@pytest.mark.slow
 def test_result_outlasts_many_other_calls(single: EmbeddedCluster) -> None:
     async def scenario() -> None:
         async with single.peer("a", shop := Shop(), zmqraft.asyncio.Peer) as peer:
@@ -547,6 +552,7 @@ def test_observer_follows_new_bootstrap(single: EmbeddedCluster, count: int) -> 
     assert observer.apply(observed.add) == observed.total == count + 1
 
 
+@pytest.mark.slow
 def test_observer_follows_recovery(cluster: EmbeddedCluster) -> None:
     """The survivor lacks entries that the observer has applied."""
     peer, shop = cluster.start()

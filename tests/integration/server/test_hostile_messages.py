@@ -33,6 +33,7 @@ REPLY_SIZE_MAX = 65536
 HUGE_FRAME_SIZE = 100 * 1024 * 1024
 
 
+@pytest.mark.slow_except("leader-0", "follower-0")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_engine_survives_hostile_requests(seed: int, role: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -56,6 +57,7 @@ def test_engine_survives_hostile_requests(seed: int, role: str, caplog: pytest.L
     cluster.commit(b"still here")
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_cluster_survives_hostile_replies(seed: int) -> None:
     """One of three peers sends garbage responses. The others keep working, and all three recover afterwards."""

@@ -85,6 +85,7 @@ def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         client.request_update(None, b"together")
 
 
+@pytest.mark.slow
 def test_learner_fetches_large_updates(tmp_path: Path) -> None:
     """Members receive them in AppendEntries requests, but a learner receives them in responses."""
     with ProcessCluster(tmp_path, 1) as cluster:
@@ -140,6 +141,7 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
         assert all(log == logs[0] for log in logs)
 
 
+@pytest.mark.slow
 def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
     """After each restart, the learner resumes where it stopped."""
     with ProcessCluster(tmp_path, 1) as cluster:
@@ -156,6 +158,7 @@ def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
         assert cluster.entries("2")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
 
 
+@pytest.mark.slow
 def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
     """The removed peer refers clients with an outdated configuration file to the current members."""
     with ProcessCluster(tmp_path, 1) as cluster:

@@ -95,6 +95,7 @@ def running(directory: Path, *machines: StateMachineBase) -> Iterator[tuple[list
         yield peers, stack.enter_context(ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S))
 
 
+@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("inline", [False, True])
 def test_apply_and_query(tmp_path: Path, inline: bool) -> None:
     with running(tmp_path, *(Words(inline=inline) for _ in range(3))) as (peers, client):

@@ -203,6 +203,7 @@ def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
             wait_for(busy_until_known, "the Capabilities responses")
 
 
+@pytest.mark.slow
 def test_exchanges_capabilities_during_catch_up() -> None:
     """Appends stay small until the leader knows that the follower runs zmqraft.
 

@@ -584,6 +584,7 @@ class TestRejoining:
     peer would count its vote as the old member's, and could win without entries that were committed since.
     """
 
+    @pytest.mark.slow_except("3")
     @pytest.mark.parametrize("seed", range(6))
     def test_random_removals_and_partitions(self, seed: int) -> None:
         """Repeatedly remove and add peers under random partitions."""

@@ -109,6 +109,7 @@ def test_capabilities_requests_back_off() -> None:
     assert {frames[0] for frames in questions} == {b"\xff\xff\xff\xff"}
 
 
+@pytest.mark.slow
 def test_capabilities_backoff_resets_for_added_member() -> None:
     """The backoff had grown while a zmq-raft peer used the same id."""
     cluster, (leader, kept, replaced) = started(zmq_raft=True)

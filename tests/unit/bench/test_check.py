@@ -37,6 +37,7 @@ def test_each_ratio_needs_only_one_good_attempt() -> None:
     assert best_medians(rounds, [{"a": 10.0, "b": 10.0}]) == {"a": 9.9, "b": 9.0}
 
 
+@pytest.mark.slow
 def test_every_ratio_is_stored() -> None:
     """A ratio without a stored value would never fail the check."""
     fractions = [f"fraction of baseline, {in_flight} in flight" for in_flight in UPDATES]

@@ -55,6 +55,7 @@ def entries_of(items: list[EntriesItem]) -> list[Fingerprint]:
     return [entry for item in items if isinstance(item, EntryBatch) for entry in fingerprints(item)]
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("number", RUNS)
 def test_updates_commit_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"updates {seed} {number}")
@@ -145,6 +146,7 @@ class _Consumer:
             self.taken += 1
 
 
+@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("number", RUNS)
 def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"subscriber {seed} {number}")

@@ -22,6 +22,7 @@ from typing import Any
 
 import attrs
 import pydantic
+import pytest
 
 from support.executors import NO_DATA, START_US
 from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
@@ -639,6 +640,7 @@ class Case:
             self.items.append(self.stored(item))
 
 
+@pytest.mark.slow
 def test_value_is_read_as_written_or_error_names_cause(seed: int) -> None:
     first_seed = int(os.environ.get("ZMQRAFT_VERSION_SEED", seed * 1_000_000))
     for case_seed in range(first_seed, first_seed + CASE_COUNT):

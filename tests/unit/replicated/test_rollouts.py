@@ -239,6 +239,7 @@ def roll_out(random: Random) -> None:
             previous = code
 
 
+@pytest.mark.slow
 def test_random_rollouts_lock_out_nobody_and_can_be_rolled_back(seed: int) -> None:
     for number in range(ROLLOUT_COUNT):
         try:

@@ -402,9 +402,23 @@ SCENARIOS: dict[str, Scenario] = {
 }
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["append one", "truncate within a file", "state update", "snapshot", "finish an installation", "repair a log"],
+)
+def test_recovers_from_sample_of_crashes(name: str, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    """Plain ``pytest`` runs these few scenarios. The slow tests below run all of them, with one quota of states."""
+    caplog.set_level(logging.ERROR)
+    scenario = SCENARIOS[name]
+    *_, check = scenario
+    for disk, oracle in Crashes(scenario, 25, seed):
+        check(disk, oracle)
+
+
 counts: dict[str, int] = {}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_recovers_from_every_crash(name: str, seed: int, caplog: pytest.LogCaptureFixture) -> None:
@@ -420,6 +434,7 @@ def test_recovers_from_every_crash(name: str, seed: int, caplog: pytest.LogCaptu
     print(f"{name}: {states} states, seed {seed}")
 
 
+@pytest.mark.slow
 def test_enough_states_were_covered() -> None:
     if len(counts) == len(SCENARIOS):
         print(f"{sum(counts.values())} states")

@@ -34,6 +34,7 @@ TTL_S = 1000
 NOW = 1_700_000_000
 
 
+@pytest.mark.slow_except("pure-0-20", "compiled-0-None", "compiled-0-20")
 @pytest.mark.parametrize("count_max", [None, 20])
 @pytest.mark.parametrize("seed", range(8))
 def test_id_is_indexed_or_below_expiry_watermark(impl: Implementation, seed: int, count_max: int | None) -> None:

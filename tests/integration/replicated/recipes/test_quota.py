@@ -100,6 +100,7 @@ def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop:
     assert [*map(int, shop.blobs)] == ids
 
 
+@pytest.mark.slow
 def test_failures_of_a_backlog_do_not_fill_the_quota(peer: MemoryPeer, shop: Shop) -> None:
     ids: list[int] = []
     with pytest.raises(QuotaExceededError):

@@ -236,6 +236,7 @@ def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
 # --- overload ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_overload_leaves_throughput_intact(caller: Caller) -> None:
     """The leader runs 1,024 calls per step, and gets twice as many."""
     futures, in_flight = [], list[Sent]()
@@ -349,6 +350,7 @@ def test_finished_call_is_freed_at_once(caller: Caller) -> None:
     assert future() is None
 
 
+@pytest.mark.slow
 def test_sweeps_cost_little_in_a_long_queue(caller: Caller) -> None:
     futures = [caller.call("a", timeout=1 + number / 20_000) for number in range(20_000)]
     caller.advance(1.05)

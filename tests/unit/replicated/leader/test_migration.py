@@ -91,6 +91,7 @@ def test_same_code_migrates_nothing() -> None:
     assert not Leader(app(seats=Table({1: 2})), stored(seats=Table({1: 2}))).proposals
 
 
+@pytest.mark.slow_except("list", "empty")
 @pytest.mark.parametrize(
     ("plain", "cls"),
     [({-key: [key] for key in range(1100)}, Table), ([*range(1100)], Queue), (deque([1]), Queue), ({}, Table)],
@@ -463,6 +464,7 @@ def test_finished_upgrade_leaves_nothing_to_search_for(monkeypatch: pytest.Monke
     assert store.space("App.seats").records not in searched
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [False, True])
 def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> None:
     def upgrade(self: Any, _: int) -> None:
@@ -561,6 +563,7 @@ def test_nested_object_has_no_version(inner: Callable[[], Any]) -> None:
         catalog_of(app(2, inner=inner()))
 
 
+@pytest.mark.slow_except("nothing-False", "seat-False", "seat-True")
 @pytest.mark.parametrize("is_implied", [False, True])
 @pytest.mark.parametrize("forgotten", ["nothing", "seat", "jobs", "prices", "timer", "total"])
 def test_upgrade_fails_if_it_forgets_a_rename(forgotten: str, is_implied: bool) -> None:

@@ -137,6 +137,7 @@ def test_timer_asks_for_a_handover_to_the_member_that_has_its_command() -> None:
 # --- waiting timers ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_except("Base", "Unfit")
 @pytest.mark.parametrize("code", [Base, RenamedParameter, NewParameter, Unfit, App])
 def test_timer_waits_for_code_that_can_run_it(code: type[Base]) -> None:
     # `App` has the command, but lacks the class of its argument.
@@ -277,6 +278,7 @@ def entries_until(leader: Leader, seconds: float, space: str, length: int) -> li
     return leader.proposals[: lengths.index(length) + 1]
 
 
+@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("lease_count", [1, 1000])
 def test_ended_leases_delay_no_lock_or_timer(lease_count: int) -> None:
     leader = Leader(kv := KeyValue())

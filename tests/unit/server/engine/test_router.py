@@ -281,6 +281,7 @@ def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None
     assert drained == [[messages[0][0], messages[1][0]], [b"\2"], [b"\3", b"\4", b"\5"], []]
 
 
+@pytest.mark.slow_except("compiled")
 def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType, sockets: Sockets) -> None:
     """An unauthenticated message is truncated after five frames, an oversized one after the first."""
     head = [b"\1", b"mine", SECRET]
@@ -317,6 +318,7 @@ def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType
     ]
 
 
+@pytest.mark.slow
 def test_skips_huge_message_over_several_calls(loop: ModuleType, sockets: Sockets) -> None:
     """The iteration ends before the message does, so a leader's heartbeats continue."""
     sockets.dealer.send_multipart([b"\1", b"mine", b"wrong", *[b""] * 600_000])
@@ -471,6 +473,7 @@ def test_closed_socket_raises(zmq_io: ModuleType, loop: ModuleType) -> None:
         Leader(loop).reader.drain(pair.router, 1, SIZE_MAX)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [COMPILED])
 def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
     """After each random operation, both implementations are in the same state."""

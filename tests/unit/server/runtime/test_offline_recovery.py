@@ -330,6 +330,7 @@ def check_copies(disk: FileSystem, progress: Progress) -> None:
         assert after.get(path) == content or content in kept, path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "torn"), [(1, False), (7, True), (20, False)])
 def test_survives_crash_at_every_step(count: int, torn: bool, seed: int) -> None:
     *_, check = made = scenario(count, torn=torn)

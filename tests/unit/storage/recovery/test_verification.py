@@ -96,6 +96,7 @@ def entries_after_opening(disk: SimulatedDisk) -> list[LogEntry] | None:
     return entries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "closed"), [(FIRST, False), (SECOND, False), (SECOND, True)])
 def test_flip_each_byte_of_log(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
     """`verify` reports BAD exactly if a peer fails to start, and TORN if it starts with fewer entries.
@@ -143,6 +144,7 @@ def test_flip_each_byte_of_log(path: str, closed: bool, caplog: pytest.LogCaptur
     assert all(message.startswith(f"{path}: ") and RESYNC_REMEDY in message for message in rejected)
 
 
+@pytest.mark.slow
 def test_flip_each_byte_of_state_file(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
     intact = SimulatedDisk()
@@ -377,6 +379,7 @@ def test_ignores_transient_findings() -> None:
     assert not found(verify("/data", fs=ConcurrentlyWrittenDisk(torn, intact)), Severity.BAD)
 
 
+@pytest.mark.slow_except("0", "1")
 @pytest.mark.parametrize("number", range(8))
 def test_crash_states_are_never_bad(number: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
     """After any power failure, a peer starts, and `verify` predicts with which entries."""
