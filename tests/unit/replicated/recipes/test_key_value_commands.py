@@ -201,9 +201,12 @@ def test_command_cannot_edit_value_in_place(value: str, ttl: float | None) -> No
     assert shop.carts.items() == {"ada": ["tea", "jam"], "bob": ["tea", "jam"]}
 
 
-def test_upgrade_cannot_edit_value_in_place() -> None:
-    new = type("Carts", (Carts,), {"version": 2, "upgrade": lambda self, _: self.carts["ada"].clear()})()
-    assert "this list is read-only" in Leader(new, Leader(Carts()).store).executor.failures["Carts"]
+def test_upgrade_can_edit_value_in_place_which_keeps_the_revision() -> None:
+    leader = Leader(old := Carts())
+    revision = leader.apply(old.carts.put, "ada", ["tea"])
+    new = type("Carts", (Carts,), {"version": 2, "upgrade": lambda self, _: self.carts["ada"].append("jam")})()
+    Leader(new, leader.store)
+    assert new.carts.get_with_revision("ada") == (["tea", "jam"], revision)
 
 
 def test_initial_value_has_a_revision() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import uuid
 from collections import deque, namedtuple
 from collections.abc import Callable
 from typing import Any
@@ -95,8 +96,8 @@ def call(leader: Leader, cls: type, method: str, *args: Any) -> Any:
     return decode_result(definition.codec, leader.call(callee.invocation(args, {}, None, 2**20)))
 
 
-def read(store: Store, *types: type) -> Any:
-    view_of(code := app(), store, types)
+def read(store: Store, *types: type, upgrade: Callable[[Any], Any] | None = None) -> Any:
+    view_of(code := app(upgrade=upgrade), store, types)
     return code
 
 
@@ -335,15 +336,75 @@ def test_upgrade_reads_a_key_as_it_has_written_it(kind: str, default: Any) -> No
         self.keys.touch("key", 60)
         for _ in range(2):
             self.keys.put("key", convert_if_old(self.keys["key"]))
-        self.keys.put("copy", self.keys["key"])
-        with pytest.raises((TypeError, AttributeError)):
-            self.keys["key"].cents = 0
+        self.keys.put("copy", copy.deepcopy(self.keys["key"]))
 
     old = make_class(kind, "Price", dollars=0)
     store = run(lambda self, _: self.keys.put("key", old(dollars=12)), Store({}), old)
     leader = Leader(code := app(upgrade=upgrade), store, types=[new])
     assert not leader.executor.failures
     assert code.keys["key"] == code.keys["copy"] == new(cents=1200)
+
+
+def upgraded_key(value: Any, new: type, upgrade: Callable[[Any], Any], *between: type) -> Leader:
+    """Store a value under "key", deploy each class in ``between``, and then upgrade to ``new``."""
+    store = run(lambda self, _: self.keys.put("key", value), Store({}), type(value))
+    for cls in between:
+        store = run(lambda *_: None, store, cls)
+    return Leader(app(upgrade=upgrade), store, types=[new])
+
+
+def test_upgrade_generates_the_default_of_a_key_once() -> None:
+    old = dataclasses.make_dataclass("User", ["name"])
+    new = dataclasses.make_dataclass("User", ["name", ("id", uuid.UUID, dataclasses.field(default_factory=uuid.uuid4))])
+
+    def upgrade(self: Any) -> None:
+        self.plain = [user.id for user in self.keys.items().values()]
+        self.keys.migrate(lambda _, user: user)
+
+    code = read(upgraded_key(old("ann"), new, upgrade).store, new, upgrade=upgrade)
+    assert code.plain == [code.keys["key"].id]
+
+
+@pytest.mark.parametrize("kind", WITH_DICT)
+def test_each_step_of_an_upgrade_sees_the_old_fields_of_a_key(kind: str) -> None:
+    old = make_class(kind, "Price", dollars=0, qty=0)
+    new = make_class(kind, "Price", cents=0, count=0)
+
+    def upgrade(self: Any) -> None:
+        for old_name, new_name in [("dollars", "cents"), ("qty", "count")]:
+            price = copy.deepcopy(self.keys["key"])
+            setattr(price, new_name, unknown_fields(price).get(old_name, 0))
+            self.keys.put("key", price)
+
+    code = read(upgraded_key(old(dollars=12, qty=7), new, upgrade).store, new, upgrade=upgrade)
+    assert code.keys["key"] == new(cents=12, count=7)
+
+
+@pytest.mark.parametrize("kind", WITH_DICT)
+def test_key_that_an_upgrade_has_moved_is_migrated_like_any_other(kind: str) -> None:
+    """The value predates the field ``dollars``, so it has that field's default."""
+    first = make_class(kind, "Price", name="")
+    second = make_class(kind, "Price", name="", dollars=5)
+    new = make_class(kind, "Price", name="", cents=0)
+
+    def convert(_: str, price: Any) -> Any:
+        price.cents = 100 * unknown_fields(price)["dollars"]
+        return price
+
+    def upgrade(self: Any) -> None:
+        self.keys.put("moved", self.keys["key"])
+        self.keys.delete("key")
+        self.keys.migrate(convert)
+
+    code = read(upgraded_key(first(name="tea"), new, upgrade, second).store, new, upgrade=upgrade)
+    assert code.keys.items() == {"moved": new(name="tea", cents=500)}
+
+
+def test_upgrade_cannot_store_one_value_under_two_keys() -> None:
+    """A conversion in place would otherwise be applied to that value twice."""
+    price = make_class("dataclass", "Price", cents=0)
+    leader = upgraded_key(price(), price, lambda self: self.keys.put("copy", self.keys["key"]))
+    assert "store a copy" in str(leader.executor.failures)
 
 
 @pytest.mark.parametrize("kind", KINDS)
