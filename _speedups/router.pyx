@@ -157,11 +157,10 @@ cdef list frames_of(Route *route):
 
 @cython.final
 cdef class ReplyQueue:
-    """A FIFO queue of replies for the ROUTER socket.
+    """A FIFO queue of replies for the ROUTER socket."""
 
-    The acknowledgments of updates are in a C array of ``count`` items. All other replies are in the list `_others`,
-    each with the number of acknowledgments that precede it, so that the two can be merged in order.
-    """
+    # The acknowledgments of updates are in a C array of ``count`` items. All other replies are in the list `_others`,
+    # each with the number of acknowledgments that precede it, so that the two can be merged in order.
 
     def __cinit__(self):
         self._others = []
@@ -255,15 +254,14 @@ cdef class ReplyQueue:
 
 @cython.final
 cdef class WaitingUpdates:
-    """The clients that wait for their update to be applied, by entry index.
+    """The clients that wait for their update to be applied, by entry index."""
 
-    Most clients are in a *ring* buffer with one slot per index; `live_count` is the number of occupied slots. A client
-    whose identity or index does not fit the ring is in the dict `_others`, which has `other_count` items. Its values
-    are tuples (identity, request id, size, result count).
-
-    A client that wants results is *due* once its entry is applied, and stays here until `take_due`. It is then in
-    `_due`, or in `_other_due` if it became due while `_others` was in use.
-    """
+    # Most clients are in a *ring* buffer with one slot per index; `live_count` is the number of occupied slots. A
+    # client whose identity or index does not fit the ring is in the dict `_others`, which has `other_count` items. Its
+    # values are tuples (identity, request id, size, result count).
+    #
+    # A client that wants results is *due* once its entry is applied, and stays here until `take_due`. It is then in
+    # `_due`, or in `_other_due` if it became due while `_others` was in use.
 
     def __cinit__(self):
         self._others = {}

@@ -108,8 +108,10 @@ class WaitingUpdates:
     def add(self, index: int, identity: bytes, request_id: bytes, size: int, result_count: int = 0) -> None:
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
-        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
+        The client replaces any earlier client for this index, but the original size is kept.
+
+        With a ``result_count``, the client wants the results of that many entries up to ``index``. Such a client gets
+        no acknowledgment. Instead, `take_due` returns the client once the entry is applied.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -236,9 +238,10 @@ class RequestReader:
         return self._ids.get(request_id)
 
     def offer(self, frames: Sequence[bytes]) -> bool:
-        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
+        """Add the updates of a message to the batch, if they are certainly new and within the limits.
 
-        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
+        Returns True if the whole message was consumed, and False if none or only some of its updates were. The fallback
+        never consumes any.
         """
         return False
 
