@@ -174,7 +174,7 @@ def test_linearizable_reads_have_no_unsafe_fallback(tmp_path: Path, kinds: str) 
         index = client.request_update(None, b"data")
         for _ in range(2):
             if kinds == PYTHON:
-                assert client.read_index() == index
+                assert client.read_index() >= index  # A checkpoint entry may follow the update.
             else:
                 with pytest.raises(NotSupportedError):
                     client.read_index()

@@ -118,7 +118,8 @@ def test_linearizable_local_read(tmp_path: Path) -> None:
         reading = peers[0].read_index(timeout=WAIT_TIMEOUT_S)
         reading.cancel()
         waiting = [peers[0].read_index() for _ in range(100)]
-        assert {future.result(WAIT_TIMEOUT_S) for future in waiting} == {index}
+        # The leader may append a checkpoint entry at any time, after an election or to admit a peer.
+        assert min(future.result(WAIT_TIMEOUT_S) for future in waiting) >= index
     with pytest.raises(ClosedError):
         peers[0].read_index()
 
