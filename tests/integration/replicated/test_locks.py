@@ -527,7 +527,9 @@ def test_run_on_one_restarts_after_break(peers: Peers, name: str) -> None:
     assert (events[:2], {*events[2:]}) == (["started", "cancelled"], {"started"})
 
 
-def test_run_on_one_stops_when_peer_fails(tmp_path: Path) -> None:
+def test_run_on_one_stops_when_peer_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The program limits the size of files, so coverage.py would leave an invalid one.
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
     with Process(*PYTHON, program("failing_lock_holder"), free_url(), tmp_path) as process:
         assert (process.finish(), process.output) == (0, ["cancelled", "failed"]), process
 
