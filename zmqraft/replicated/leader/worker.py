@@ -158,6 +158,7 @@ def _interrupt(thread: threading.Thread) -> None:
         if sys.version_info < (3, 12):
             # Under a debugger or coverage.py, CPython 3.11 now spins in each call of a Python function, until any
             # thread has received such an exception. The other thread may be blocked, so this one receives one, too.
+            # The spinning resumes if that thread takes the GIL within its blocking call, as after a partial read.
             raise_in(ctypes.c_ulong(threading.get_ident()), exception)
 
 
