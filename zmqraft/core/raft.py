@@ -225,6 +225,8 @@ class Raft:
         self._vote_sent_at: dict[str, float] = {}
         # The round-trip time of the last granted vote.
         self._vote_latency = 0.0
+        # Added to a candidate's election timeout if votes are slow.
+        self._election_backoff = 0.0
         # The highest term seen in a pre-vote response.
         self._highest_term = 0
         self._randomize_timeout()
@@ -322,10 +324,12 @@ class Raft:
         is_in_election = self.role is Role.CANDIDATE and not self.in_pre_vote
         if is_in_election and self._vote_latency > self.timing.vote_retry:
             # Split votes recur unless the timeouts differ by more than the round-trip time (thesis §9.2).
-            self.election_timeout += self._vote_latency * self._random.uniform(1, 4)
+            self._election_backoff = self._vote_latency * self._random.uniform(1, 4)
+        else:
+            self._election_backoff = 0.0
 
     def _restart_election_timer(self, now: float) -> None:
-        self.election_at = now + self.election_timeout + self.timeout_extension
+        self.election_at = now + self.election_timeout + self._election_backoff + self.timeout_extension
 
     def _in_leader_lease(self, now: float) -> bool:
         """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
@@ -364,7 +368,9 @@ class Raft:
             self.current_term = term
             self.voted_for = None
             self.verified_index = 0
-        if self.is_leader:
+        if self.is_leader or self._election_backoff:
+            # A follower has no backoff, which would only delay the next election.
+            self._election_backoff = 0.0
             self._restart_election_timer(now)
         self.role = self._follower_or_learner
         self.in_pre_vote = False

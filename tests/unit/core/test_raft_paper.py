@@ -328,6 +328,21 @@ def test_election_timeout_is_randomized() -> None:
     assert 0.2 <= min(timeouts) < 0.22 < 0.28 < max(timeouts) <= 0.3
 
 
+@pytest.mark.parametrize("reply", [VoteReply(1, granted=True), VoteReply(2, granted=False)], ids=["won", "lost"])
+def test_backoff_after_slow_votes_ends_with_the_election(reply: VoteReply) -> None:
+    """See thesis §9.2. In seed 364449553, a former leader kept the backoff, and did not campaign for 1.3 s."""
+    raft = make_raft(pre_vote=True)
+    raft.become_pre_candidate(0.0, "test")
+    raft.message_to("2", 0.0)
+    raft.step_vote_reply("2", VoteReply(0, granted=True), 1.0)
+    raft.message_to("2", 1.0)
+    assert raft.next_deadline(1.0) >= 1.5
+    raft.step_vote_reply("2", reply, 1.0)
+    raft.step_down(1.0, "test")
+    assert raft.role is Role.FOLLOWER
+    assert 1.2 <= raft.next_deadline(1.0) <= 1.3
+
+
 def test_only_granted_vote_resets_election_timer() -> None:
     """See figure 2, "Followers"."""
     raft = make_raft(1)
