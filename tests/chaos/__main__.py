@@ -5,9 +5,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+CHECKOUT = Path(__file__).resolve().parents[2]
 
-from chaos.command import main
+if not any((CHECKOUT / "_speedups").glob("*.so")):
+    # Prefer the installed package: the checkout comes first on the path, but has no compiled modules.
+    sys.path.sort(key=lambda entry: Path(entry).resolve() == CHECKOUT)
+sys.path.insert(0, str(CHECKOUT / "tests"))
+
+from chaos.command import main  # noqa: E402
 
 if __name__ == "__main__":
     sys.exit(main())
