@@ -67,7 +67,7 @@ class Runs:
 
     def _run(self, seed: int) -> Report:
         for attempt in range(1, _ATTEMPTS + 1):
-            directory = self._directory / f"seed-{seed}-{attempt}"
+            directory = self._directory.absolute() / f"seed-{seed}-{attempt}"
             directory.mkdir(parents=True)
             report = self._run_once(seed, directory)
             if report.outcome == OK:
@@ -85,7 +85,9 @@ class Runs:
                 if self._closed:
                     report.message = "interrupted"
                     return report
-                process = Process(*self._command(seed, directory), stdout=output, stderr=output, group=True)
+                command = self._command(seed, directory)
+                # In the checkout, `python -m` would import its zmqraft, which may not be the one under test.
+                process = Process(*command, cwd=directory, stdout=output, stderr=output, group=True)
                 self._running.add(process)
             try:
                 if not _wait_for_exit(process, directory / "timeline"):
