@@ -10,8 +10,9 @@ from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 
-if not any((CHECKOUT / "_speedups").glob("*.so")):
-    # Prefer the installed package: the checkout comes first on the path, but has no compiled modules.
-    sys.path.sort(key=lambda entry: Path(entry).resolve() == CHECKOUT)
 # The benchmarks share code with the tests.
 sys.path.insert(0, str(CHECKOUT / "tests"))
+
+from support.checkout import prefer_compiled_package  # noqa: E402
+
+prefer_compiled_package()

@@ -5,12 +5,11 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-if not any((CHECKOUT / "_speedups").glob("*.so")):
-    # Prefer the installed package: the checkout comes first on the path, but has no compiled modules.
-    sys.path.sort(key=lambda entry: Path(entry).resolve() == CHECKOUT)
-sys.path.insert(0, str(CHECKOUT / "tests"))
+from support.checkout import prefer_compiled_package
+
+prefer_compiled_package()
 
 from simulator.command import main  # noqa: E402
 
