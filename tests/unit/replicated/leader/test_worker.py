@@ -9,11 +9,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
+from support.process import run_program
 from zmqraft.replicated.leader.worker import Aborted, Steps, ThreadWorker, TimedCall
 
 TIMEOUT = 60
@@ -148,6 +150,12 @@ while worker.abandoned_count:
 def test_blocked_thread_does_not_freeze_a_traced_process() -> None:
     """Debuggers and coverage.py set a trace function. The interrupt must still arrive once the thread wakes up."""
     subprocess.run([sys.executable, "-c", TRACED_PROGRAM], check=True, timeout=TIMEOUT)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="CPython 3.11 freezes, as docs/troubleshooting.md says")
+def test_partial_read_does_not_freeze_a_traced_process(tmp_path: Path) -> None:
+    done = run_program("traced_partial_read", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
 
 
 def test_stopped_worker_still_enforces_limit_but_does_not_resume(runner: Runner) -> None:
