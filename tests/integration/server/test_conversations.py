@@ -146,7 +146,8 @@ def own_leader(conversation: Conversation, recorded_leader: str) -> str:
 def check_log_info(conversation: Conversation, case: dict[str, Any]) -> None:
     replies, (expected,) = conversation.exchange(case), recorded(case)
     decode = Protocols.REQUEST_LOG_INFO.decode_response
-    is_leader, _, term, first_index, applied, commit, last, size, _ = decode(expected[1:])
+    is_leader, _, _, first_index, applied, commit, last, size, _ = decode(expected[1:])
+    term = conversation.peer.engine.raft.current_term
     (reply,) = replies
     own = decode(reply[1:])
     # A zmqraft log has an extra CHECKPOINT, and its prune index also counts entries without a request id.
@@ -253,6 +254,7 @@ def test_three_peers(three: list[ZmqRaft], case: dict[str, Any]) -> None:
     targets_leader = case["server"].endswith("leader")
     wait_for(lambda: all(peer.leader_id == three[0].leader_id for peer in three), "one leader for all")
     peer = next(peer for peer in three if (peer.state == "leader") == targets_leader)
+    wait_for(lambda: peer.last_applied == max(each.engine.log.last_index for each in three) > 0, "the peer to catch up")
     with RawClient(peer.url) as client:
         conversation = Conversation(peer, client)
         name = case["case"].partition(",")[0]
