@@ -76,6 +76,10 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
         check(seed, workload)
 
 
+def test_process_starts_while_only_member_is_corrupted() -> None:
+    check(996521423, OBJECTS)
+
+
 def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str:
     """Return the hashes of runs in a new process."""
     path = tmp_path / f"{'-'.join(environment.values()) or 'plain'}.txt"

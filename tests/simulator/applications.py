@@ -42,6 +42,7 @@ from zmqraft.errors import (
     ConfigurationError,
     LeaseLostError,
     OutcomeUnknownError,
+    ReplicaFailedError,
     SchemaError,
     StorageError,
 )
@@ -215,7 +216,26 @@ class Applications:
             on_change()
 
         node.on_change = check
+        node.started.add_done_callback(partial(self._exit_if_refused, process))
         return app
+
+    def _exit_if_refused(self, process: Process, started: Future[None]) -> None:
+        """End a process that cannot start because the only member's replica was corrupted. Restart it if it is a peer.
+
+        `corrupt_replica` spares the only member, but a membership change may remove the others before the repair.
+        """
+        error = started.exception()
+        is_refused = error is not None and isinstance(error.__cause__, ReplicaFailedError)
+        if not is_refused or not self.counts["corrupted replicas"]:
+            return
+
+        def restart_peer() -> None:
+            if process.incarnation == process.host.incarnation:
+                self._cluster.kill(process.host.id)
+                self.start_peer(process.host.id)
+
+        process.has_exited = True
+        self._cluster.call_at(self._cluster.now, restart_peer)
 
     def _take_over(self, app: Application, member: Member) -> None:
         host, self._taking_over = app.process.host, (app, member)

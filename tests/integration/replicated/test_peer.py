@@ -39,7 +39,7 @@ from zmqraft import (
 )
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.io.driver import Driver
-from zmqraft.errors import CorruptionError
+from zmqraft.errors import CorruptionError, PeerFailedError
 from zmqraft.monitor.source import source_of
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.replicated.node.hosting import host
@@ -362,6 +362,8 @@ def test_only_member_refuses_calls_after_replica_failure(single: EmbeddedCluster
     peer._node.replica.fail("corrupted")
     with pytest.raises(ReplicaFailedError, match="Restart it"):
         single.client().apply(Shop.add)
+    with pytest.raises(PeerFailedError, match="the only member has failed"):
+        single.observer(Shop())
     assert single.start()[1].total == 1
 
 
