@@ -81,6 +81,9 @@ def _core_count() -> int:
 def pytest_configure(config: pytest.Config) -> None:
     # The tests start hundreds of processes, and each would compile the same modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if COMPILED not in BUILDS:
+        # Child processes would warn about the pure-Python fallback, and many tests expect an empty stderr.
+        os.environ["ZMQRAFT_NO_EXTENSIONS"] = "1"
     # A shell without job control starts background processes with SIGINT ignored, and child processes would
     # inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -50,6 +50,7 @@ def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, 
         return {"put": {"leader": {"a": 60, "b": 40}, "follower": {"a": 20, "b": 16 if keys else 15}}}
 
     monkeypatch.setattr(check, "count_calls", count_calls)
+    monkeypatch.setattr(check, "calls_per_ttl_overwrite", lambda: 20)
     monkeypatch.setattr(check, "commands_per_job", lambda _: 2)
     monkeypatch.setattr(check, "batches_per_put", lambda _: 1)
     assert check.check_counts(tmp_path) == [
