@@ -77,7 +77,9 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_process_starts_while_only_member_is_corrupted() -> None:
-    check(996521423, OBJECTS)
+    result = run_seed(996521423, workload=OBJECTS)
+    assert result.violation is None, result.message
+    assert result.counts["refused starts"], "The seed no longer reaches this case. Search for another."
 
 
 def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str:

@@ -234,6 +234,7 @@ class Applications:
                 self._cluster.kill(process.host.id)
                 self.start_peer(process.host.id)
 
+        self.counts["refused starts"] += 1
         process.has_exited = True
         self._cluster.call_at(self._cluster.now, restart_peer)
 
