@@ -11,6 +11,7 @@ cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_FillInfo, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.number cimport PyNumber_Index
+from cpython.object cimport PyObject_GenericSetAttr
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy
@@ -37,18 +38,31 @@ cdef int64_t FAR = 1 << 62
 cdef object _far = 1 << 62
 # An empty batch points here for both its data and its single offset.
 cdef uint64_t _zero_offset = 0
-cdef object _decode_entry = None
+# `LogEntry`, and the members of `EntryType` by value.
+cdef object _entry_class = None
+cdef tuple _entry_types = None
+cdef object _new_object = object.__new__
 
 
-cdef object entry_from(bytes frame, index):
-    """Return a `LogEntry`. Its module is imported at the first call, because that module is loaded after this one."""
-    global _decode_entry
-    if _decode_entry is None:
-        from zmqraft.protocol.log_entry import decode_checked_entry
+cdef object entry_at(EntryBatch batch, Py_ssize_t position):
+    """Return a `LogEntry`, like `decode_checked_entry`. Every peer's applier does this for every entry."""
+    global _entry_class, _entry_types
+    if _entry_class is None:
+        # That module is loaded after this one. Threads may race here, but they all store the same objects.
+        from zmqraft.protocol.log_entry import EntryType, LogEntry
 
-        # Threads may race here, which is harmless because they all store the same object.
-        _decode_entry = decode_checked_entry
-    return _decode_entry(frame, index)
+        _entry_types = tuple(EntryType)
+        _entry_class = LogEntry
+    cdef const unsigned char *start = bytes_at(batch, position)
+    cdef Py_ssize_t data_size = batch.offsets[position + 1] - batch.offsets[position] - ENTRY_HEADER_SIZE
+    entry = _new_object(_entry_class)
+    # The generic function sets a field although the dataclass is frozen.
+    PyObject_GenericSetAttr(entry, "index", batch.first_index + position)
+    PyObject_GenericSetAttr(entry, "term", entry_term(start))
+    PyObject_GenericSetAttr(entry, "type", _entry_types[start[ENTRY_TYPE_OFFSET]])
+    PyObject_GenericSetAttr(entry, "request_id", PyBytes_FromStringAndSize(<char *> start, REQUEST_ID_SIZE))
+    PyObject_GenericSetAttr(entry, "data", PyBytes_FromStringAndSize(<char *> start + ENTRY_HEADER_SIZE, data_size))
+    return entry
 
 
 cdef long long to_entry_index(index) except -1:
@@ -312,13 +326,12 @@ cdef class EntryBatch:
 
     def entry(self, position):
         """Return the entry at a position."""
-        cdef Py_ssize_t at = position_in(self, position)
-        return entry_from(frame_at(self, at), self.first_index + at)
+        return entry_at(self, position_in(self, position))
 
     def __iter__(self):
         cdef Py_ssize_t position
         for position in range(self.count):
-            yield entry_from(frame_at(self, position), self.first_index + position)
+            yield entry_at(self, position)
 
     def term(self, position):
         """Return the term of the entry at a position."""

@@ -27,6 +27,10 @@ class EntryType(enum.IntEnum):
     CHECKPOINT = 2
 
 
+#: An alias for the hot path, because Python 3.11 is slow to look up the members of an enum.
+_STATE = EntryType.STATE
+
+
 @dataclass(frozen=True, slots=True)
 class LogEntry:
     """One entry of the replicated log.
@@ -48,7 +52,7 @@ class LogEntry:
     @property
     def is_state(self) -> bool:
         """Whether the entry holds a client's update."""
-        return self.type is EntryType.STATE
+        return self.type is _STATE
 
     @property
     def is_config(self) -> bool:

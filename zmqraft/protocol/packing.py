@@ -32,8 +32,9 @@ def pack(batch: EntryBatch) -> list[bytes]:
 def pack_updates(updates: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """Pack ``(request id, data)`` pairs as entries of term 0. Raises LocalProtocolError if one is invalid."""
     builder = BatchBuilder()
+    entry_type = int(EntryType.STATE)  # Python 3.11 is slow to look up the members of an enum.
     for request_id, data in updates:
-        builder.append_entry(request_id, EntryType.STATE, 0, data)
+        builder.append_entry(request_id, entry_type, 0, data)
     # The frames contain no indexes, so any first index will do.
     return pack(builder.finish(0))
 
