@@ -162,6 +162,7 @@ cdef Span QUERY = span_of(constants.QUERY)
 cdef Span COMMAND = span_of(constants.OBJECT_CALL)
 cdef Span EXCLUSIVE_QUERY = span_of(constants.OBJECT_QUERY)
 cdef Span READ_INDEX = span_of(constants.READ_INDEX)
+cdef Span AWAIT_NOTICE = span_of(constants.AWAIT_NOTICE)
 
 
 # --- state ------------------------------------------------------------------------------------------------------------
@@ -714,11 +715,19 @@ cdef class CommitLoop:
             return False
         if is_equal(frames[TYPE], self._query_type) or is_equal(frames[TYPE], READ_INDEX):
             return self._on_read(message, now)
+        if is_equal(frames[TYPE], AWAIT_NOTICE):
+            return self._on_await_notice(message)
         if message.role < ROLE_WRITER:
             return False
         if self._is_exclusive:
             return self._on_command(message, now)
         return self._on_update(message)
+
+    cdef inline bint _on_await_notice(self, Message *message) noexcept nogil:
+        """Tell a follower of the next commits without delay; see `Engine._receive_await_notice`."""
+        if message.role < ROLE_PEER or message.count != PAYLOAD + 1:
+            return False
+        return self._request_commit_notice(message.frames[PAYLOAD], self._last_index + 1)
 
     cdef inline bint _on_command(self, Message *message, double now) except -1 nogil:
         """Queue a command, which has a header and a body, for the executor."""
@@ -846,8 +855,8 @@ cdef class CommitLoop:
             and self._reader.waiting.size < self._config.uncommitted_size_max
         )
 
-    cdef void _request_commit_notice(self, Span member_id, int64_t index) noexcept nogil:
-        """Have a follower notified as soon as ``index`` is committed, because its application is waiting."""
+    cdef bint _request_commit_notice(self, Span member_id, int64_t index) noexcept nogil:
+        """Have a follower notified as soon as ``index`` is committed. Return False if there is no such follower."""
         cdef Follower *follower
         cdef int position
         for position in range(self._follower_count):
@@ -858,6 +867,8 @@ cdef class CommitLoop:
                     follower.notice_at -= self._config.commit_notice
                 follower.awaited_index = max(follower.awaited_index, index)
                 follower.has_changed = True
+                return True
+        return False
 
     cdef bint _release_replies(self) except -1 nogil:
         """Reply to committed commands and confirmed reads. Return False if the engine must send a reply."""

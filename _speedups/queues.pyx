@@ -335,14 +335,15 @@ cdef class ApplyQueue:
         finally:
             free_job(job)
 
-    def finish(self, int64_t applied_index):
+    def finish(self, int64_t applied_index, bint wakes_peer=True):
         """Report that the jobs from `take` are done, and that the state machine is at ``applied_index``."""
         lock(self._lock)
         self._size -= self._taken_size
         self._applied_index = applied_index
         self._taken_size = 0
         unlock(self._lock)
-        self._peer.notify()
+        if wakes_peer:
+            self._peer.notify()
 
 
 cdef void free_job(ApplyJob *job) noexcept:

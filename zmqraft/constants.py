@@ -115,6 +115,8 @@ PEER_STATUS: Final = b"zmqraft.status"
 DISK_NOTICE: Final = b"zmqraft.disk"
 #: Extension: like DISK_NOTICE, but the follower reports that its state machine is behind.
 APPLY_NOTICE: Final = b"zmqraft.behind"
+#: Extension: a follower's application waits for an entry, so the leader must not delay its commit notice. No response.
+AWAIT_NOTICE: Final = b"zmqraft.await"
 #: Extension: a follower sends a known zmqraft leader the digest of some results of its state machine. No response.
 DIGEST_NOTICE: Final = b"zmqraft.digest"
 #: Extension: tells the sender of a DIGEST_NOTICE that the results differ. No response.
@@ -154,6 +156,7 @@ EXTENSION_TYPES: Final = OBJECT_TYPES | {
     PEER_STATUS,
     DISK_NOTICE,
     APPLY_NOTICE,
+    AWAIT_NOTICE,
     DIGEST_NOTICE,
     MISMATCH_NOTICE,
 }

@@ -26,7 +26,14 @@ RESTART_REMEDY = "keep the data and restart this peer: it repairs its files from
 
 
 class ZmqRaftError(Exception):
-    """Base class of all zmqraft exceptions."""
+    """Base class of all zmqraft exceptions.
+
+    Attributes:
+        request_id: If an update of the log layer has failed, but is or may be in the log, its 12-byte request id.
+            Sending it again with another id could apply it twice. Otherwise None, and always for replicated objects.
+    """
+
+    request_id: bytes | None = None
 
 
 # --- configuration --------------------------------------------------------------------------------------------------
@@ -225,7 +232,7 @@ class OutOfOrderError(RequestError):
 
 
 class ClosedError(RequestError):
-    """The client, socket, stream or peer is closed."""
+    """The client, socket, stream or peer is closed. An update that was pending may be committed; see ``request_id``."""
 
 
 # --- replicated objects -----------------------------------------------------------------------------------------------
@@ -277,7 +284,7 @@ class SchemaError(CommandError):
 class OutcomeUnknownError(RequestTimeoutError):
     """A command or an update got no response, and may or may not take effect.
 
-    An update is safe to retry with the same request id.
+    An update is safe to retry with the same request id, which is the attribute ``request_id``.
 
     A call with an idempotency key is safe to retry. It takes effect only once, and the retry returns its result::
 

@@ -23,6 +23,9 @@ class Joiner(StateMachineBase):
         self.text += entry.data
         return self.text
 
+    def query(self, data: bytes) -> bytes:
+        return self.text
+
 
 def test_only_peers_get_results_under_zmq_raft_leader(tmp_path: Path) -> None:
     with MixedCluster(tmp_path, NODE + NODE + PYTHON, start=False) as cluster:
@@ -36,4 +39,6 @@ def test_only_peers_get_results_under_zmq_raft_leader(tmp_path: Path) -> None:
         with ZmqRaft("3", cluster.urls, Joiner(), data_dir=cluster.data("3"), secret=SECRET) as follower:
             assert follower.apply(b"c", timeout=WAIT_TIMEOUT_S) == b"abc"
             assert follower.leader_id in cluster.of_kind(NODE)
+        with ZmqRaft("3", cluster.urls, Joiner(), data_dir=cluster.data("3"), secret=SECRET) as restarted:
+            assert restarted.query(b"", stale=True, timeout=WAIT_TIMEOUT_S) == b"abc"
         cluster.stop()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -9,7 +11,10 @@ import pytest
 from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
 from simulator.cluster import SimulatedCluster
 from simulator.histories import HistoryError, Operation, check_key_values
+from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
+from zmqraft.client.io.io_thread import IoThread
+from zmqraft.constants import COMMIT_NOTICE
 
 both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
 
@@ -17,8 +22,8 @@ both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "
 class CallCluster(SimulatedCluster):
     """Three peers with a leader, and a client that makes only the calls of the test."""
 
-    def __init__(self, inline: bool) -> None:
-        super().__init__(3, syncs_in_background=True, election_timeout_min=1.0, election_timeout_max=1.5)
+    def __init__(self, inline: bool, **settings: float) -> None:
+        super().__init__(3, syncs_in_background=True, election_timeout_min=1.0, election_timeout_max=1.5, **settings)
         self.make_machine = lambda peer: RoleCheckingMachine(self, peer.id, inline=inline)
         self.start()
         self.run_until(self.leader)
@@ -30,6 +35,15 @@ class CallCluster(SimulatedCluster):
         leader = self.leader()
         assert leader is not None
         return leader
+
+    @property
+    def follower(self) -> SimulatedPeer:
+        return next(peer for peer in self.alive if peer is not self.current_leader)
+
+    def isolate_from_leader(self, follower: SimulatedPeer) -> None:
+        """Drop the leader's requests to a follower, until the network's filter is reset."""
+        blocked = (self.current_leader.id, follower.id)
+        self.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
 
     def new_client(self, name: str, host_id: str | None = None) -> CallingClient:
         client = CallingClient(self, name, Random(name), host_id=host_id, keys=1)
@@ -76,9 +90,8 @@ def test_query_waits_for_its_read_index(inline: bool) -> None:
 @both_threads
 def test_follower_query_waits_for_missing_entries(inline: bool) -> None:
     cluster = CallCluster(inline)
-    follower = next(peer for peer in cluster.alive if peer is not cluster.current_leader)
-    blocked = (cluster.current_leader.id, follower.id)
-    cluster.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
+    follower = cluster.follower
+    cluster.isolate_from_leader(follower)
     cluster.finish(cluster.client.apply())
     query = cluster.client.query_through(follower)
     cluster.run(0.1)
@@ -138,6 +151,119 @@ def test_next_leader_repeats_an_earlier_result(inline: bool) -> None:
     client.apply_again(first)
     cluster.run_until(lambda: client.is_idle)
     assert client.counts == {"results": 3}
+
+
+# --- a peer's own calls -----------------------------------------------------------------------------------------------
+
+
+@both_threads
+def test_waiting_follower_hears_of_commit_at_once(inline: bool) -> None:
+    """Without a notice, only the next heartbeat would bring the commit index."""
+    cluster = CallCluster(inline, append_entries_heartbeat_interval=0.3)
+    raft = cluster.current_leader.running.raft
+    raft.timing = replace(raft.timing, commit_notice=60.0)
+    cluster.current_leader.host.loop = None  # The commit loop has its own copy of the delay.
+    client = cluster.client
+    started_at = cluster.now
+    for _ in range(10):
+        cluster.finish(client.apply_through(cluster.follower))
+        cluster.finish(client.apply())
+        cluster.finish(client.apply())
+        cluster.finish(client.query_through(cluster.follower))
+    assert cluster.now - started_at < 10 * 0.3 / 3
+
+
+def test_flood_of_await_notices_causes_no_messages() -> None:
+    cluster = CallCluster(inline=False)
+    cluster.finish(cluster.client.apply_through(cluster.follower))
+    cluster.run(0.5)
+    notices: list[list[bytes]] = []
+    cluster.network.filter = lambda *message: COMMIT_NOTICE not in message[-1] or not notices.append(message[-1])
+    local = cluster.follower.host.local_updates
+    client = local.client(IoThread)
+    for _ in range(100):
+        client.driver.post(lambda _: client.session.send(local.await_notice))
+        cluster.run(0.001)
+    assert not notices
+    cluster.finish(cluster.client.apply())
+    cluster.run(0.1)
+    assert len(notices) == 2
+
+
+@both_threads
+def test_batch_with_foreign_entries_between_its_updates(inline: bool) -> None:
+    """A stalled follower meets the first update of its batch long before the others."""
+    cluster = CallCluster(inline)
+    client = cluster.client
+    follower = cluster.follower
+    cluster.isolate_from_leader(follower)
+    earlier = [client.apply() for _ in range(4)]
+    cluster.finish(*earlier)
+    batch = [client.apply_through(follower, earlier[0]), client.apply_through(follower), client.apply_through(follower)]
+    cluster.run(0.05)
+    cluster.network.filter = None
+    cluster.finish(*batch)
+    assert client.counts["local results"] == 3
+
+
+@both_threads
+@pytest.mark.parametrize("cancels_after_s", [0.0, 0.05])
+def test_duplicate_outlives_cancelled_call(inline: bool, cancels_after_s: float) -> None:
+    """The leader responds only once, and perhaps to the call that is cancelled."""
+    cluster = CallCluster(inline)
+    client = cluster.client
+    follower = cluster.follower
+    cluster.finish(client.apply_through(follower))
+    cluster.isolate_from_leader(follower)
+    update = client.apply_through(follower)
+    first = client.local_future
+    cluster.run_until(lambda: follower.host.local_updates.pending)
+    client.apply_through(follower, update)
+    cluster.run(cancels_after_s)
+    first.cancel()
+    cluster.run(0.05)
+    cluster.network.filter = None
+    cluster.finish(update)
+    assert not follower.host.local_updates.pending
+    assert not follower.host.local_updates.waiters
+
+
+def test_client_of_founding_peer_learns_cluster_id() -> None:
+    cluster = SimulatedCluster(3)
+    cluster.start()
+    sessions = [peer.host.local_updates.client(IoThread).session for peer in cluster.alive]
+    assert {session.cluster_id for session in sessions} == {None}
+    cluster.run_until(lambda: all(peer.running.cluster_id for peer in cluster.alive))
+    cluster.run(0.01)
+    assert {session.cluster_id for session in sessions} == {cluster.alive[0].running.cluster_id}
+
+
+@both_threads
+@pytest.mark.parametrize("start", ["restart", "restart of all", "far behind", "empty disk", "learner"])
+def test_first_stale_query_sees_all_earlier_entries(inline: bool, start: str) -> None:
+    cluster = CallCluster(inline)
+    peer = cluster.follower
+    if start == "far behind":
+        cluster.kill(peer.id)
+    for _ in range(20):
+        cluster.finish(cluster.client.apply())
+    committed_count = len(cluster.invariants.committed)
+    if start == "learner":
+        peer = cluster.add("4", ["1", "2", "3"])
+    for each in cluster.alive if start == "restart of all" else {peer} & {*cluster.alive}:
+        cluster.kill(each.id)
+    if start == "empty disk":
+        cluster.wipe(peer.id)
+    cluster.start(*(peer_id for peer_id, each in cluster.peers.items() if each not in cluster.alive))
+    future = peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True)
+    cluster.run_until(future.done)
+    index, _ = json.loads(future.result())
+    assert index >= committed_count
+
+    for other in {*cluster.alive} - {peer}:
+        cluster.kill(other.id)
+    cluster.run(3.0)
+    cluster.run_until(peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True).done, 0.1)
 
 
 def test_forgotten_swap_has_taken_effect() -> None:

@@ -10,7 +10,7 @@ from simulator.cluster import SECRET, SimulatedCluster
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
 from support.session_driver import GRACE_S, TIMEOUT_S, Sink
-from zmqraft.client.session.requests import BatchUpdateRequest, Request, UpdateRequest
+from zmqraft.client.session.requests import BatchUpdateRequest, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Subscription
 from zmqraft.constants import REQUEST_BROADCAST_URL
@@ -23,17 +23,14 @@ class BatchSink:
     def __init__(self, sinks: Sequence[Sink]) -> None:
         self.sinks = sinks
 
-    def begin(self, request: Request, /) -> None:
-        """Do nothing."""
-
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
         for sink, request in zip(self.sinks, requests, strict=True):
             request.sink = sink
         return requests
 
-    def set_result(self, result: int, /) -> None:
-        for position, sink in enumerate(reversed(self.sinks)):
-            sink.set_result(result - position)
+    def set_result(self, indexes: range, /) -> None:
+        for sink, index in zip(self.sinks, indexes, strict=True):
+            sink.set_result(index)
 
     def set_exception(self, exception: BaseException, /) -> None:
         for sink in self.sinks:
@@ -67,9 +64,11 @@ class ClusterWithClient(SimulatedCluster):
     def update_many(self, count: int) -> list[tuple[bytes, Sink]]:
         """Start a batch of updates. Return their request ids and sinks."""
         updates = [(new_request_id(1_800_000_000 + self.now), Sink()) for _ in range(count)]
-        pairs = [(request_id, encode_command("put", "key", request_id.hex())) for request_id, _ in updates]
-        sink = BatchSink([sink for _, sink in updates])
-        self.session.start(BatchUpdateRequest(SECRET, pairs, sink), self.now)
+        request_ids = [request_id for request_id, _ in updates]
+        payloads = [encode_command("put", "key", request_id.hex()) for request_id in request_ids]
+        request = BatchUpdateRequest(SECRET, request_ids, payloads)
+        request.sink = BatchSink([sink for _, sink in updates])
+        self.session.start(request, self.now)
         return updates
 
     def run(self, seconds: float) -> None:

@@ -53,7 +53,7 @@ class ZmqProtocolSocket(LogClientBase):
 
         Pending requests fail with `~zmqraft.errors.ClosedError`.
         """
-        await self._driver.close_with(self._close)
+        await self._driver.close_with(self._requester.close)
 
     async def request(
         self,
@@ -107,7 +107,7 @@ class RaftRequests(ZmqProtocolSocket):
         """
         # The inner await waits for in-flight capacity, and the outer one for the reply. If the future were in a
         # variable, a failure would create a reference cycle through its traceback.
-        index: int = await (await self._submit(self._updates, request_id, data, timeout))
+        index: int = await (await self._updates.submit(data, request_id, timeout))
         return index
 
     async def submit_update(
@@ -120,7 +120,7 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             A future of the log index. As with any future, asyncio logs an exception that is never retrieved.
         """
-        return cast("asyncio.Future[int]", await self._submit(self._updates, request_id, data, timeout))
+        return cast("asyncio.Future[int]", await self._updates.submit(data, request_id, timeout))
 
     def request_updates(
         self,
@@ -272,7 +272,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             What the state machine has returned.
         """
         # Wait for in-flight capacity, and then for the reply; see `request_update`.
-        result: bytes | None = await (await self._submit(self._applies, request_id, data, timeout))
+        result: bytes | None = await (await self._applies.submit(data, request_id, timeout))
         return result
 
     async def submit(
@@ -285,7 +285,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result.
         """
-        return cast("asyncio.Future[bytes | None]", await self._submit(self._applies, request_id, data, timeout))
+        return cast("asyncio.Future[bytes | None]", await self._applies.submit(data, request_id, timeout))
 
     async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine, and return its result.
@@ -296,7 +296,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             What the state machine has returned.
         """
         # Wait for in-flight capacity, and then for the reply; see `request_update`.
-        result: bytes | None = await (await self._submit(self._queries, request_id=None, data=data, timeout=timeout))
+        result: bytes | None = await (await self._queries.submit(data, request_id=None, timeout=timeout))
         return result
 
     async def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:

@@ -20,8 +20,8 @@ import zmq
 
 from zmqraft._logging import running_loop
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.io.base import RequestFutureBase
 from zmqraft.client.io.driver import Command, Driver
+from zmqraft.client.io.requester import RequestFutureBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
@@ -43,20 +43,7 @@ def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
 class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
     """The outcome of a request. Cancelling the future cancels the request immediately."""
 
-    #: Sets the result after the caller has done the work of `detach`. For speed, this bypasses `set_result` below.
-    resolve = asyncio.Future.set_result
-
-    def set_result(self, result: Any, /) -> None:
-        """Finish the request and set its result. Called by the session."""
-        self.detach()
-        if not self.done():
-            super().set_result(result)
-
-    def set_exception(self, exception: type[BaseException] | BaseException, /) -> None:
-        """Finish the request and set its error. Called by the session."""
-        self.detach()
-        if not self.done():
-            super().set_exception(exception)
+    __slots__ = ("owner",)
 
     def cancel(self, msg: Any | None = None) -> bool:
         """Cancel the request. An update that was already sent may still be committed.
@@ -208,7 +195,8 @@ class LoopDriver(Driver):
     def _run_posted(self, command: Command) -> None:
         if not self._closed:
             command(self.loop.time())
-            self._iterate()
+            # The iteration follows the tasks that the command has woken, so it also sends their next calls.
+            self.wake()
 
     def call_from_finalizer(self, command: Command) -> None:
         if self.loop.is_closed():
@@ -225,8 +213,8 @@ class LoopDriver(Driver):
     def new_signal(self) -> LoopSignal:
         return LoopSignal(self.loop)
 
-    def close(self) -> None:
-        self._close(ClosedError("the client was closed"))
+    def close(self, error: ClosedError | None = None) -> None:
+        self._close(error or ClosedError("the client was closed"))
 
     def _close(self, error: ClosedError) -> None:
         if self._closed:
@@ -281,12 +269,14 @@ class LoopDriver(Driver):
         if self._closed or self.is_scheduled:
             return
         try:
-            if self._commands:
+            has_commands = bool(self._commands)
+            if has_commands:
                 self._run_commands()
             now = self.loop.time()
-            # Receive before processing the timers. After a stall of the event loop, a request whose reply has already
-            # arrived must not time out.
-            self.receive(now)
+            # New requests are sent first, unless a timer is due. After a stall of the event loop, a request whose reply
+            # has already arrived must not time out.
+            if not has_commands or now >= self._due_at:
+                self.receive(now)
             for _ in range(_ROUNDS_MAX):
                 deadline = self.step(now)
                 received_count = self.receive(now)

@@ -158,7 +158,7 @@ class ZmqProtocolSocket(LogClientBase):
 
         Pending requests fail with `~zmqraft.errors.ClosedError`.
         """
-        self._close()
+        self._requester.close()
 
     def request(
         self,
@@ -288,7 +288,7 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
-        return cast("Future[int]", run(self._submit(self._updates, request_id, data, timeout)))
+        return cast("Future[int]", run(self._updates.submit(data, request_id, timeout)))
 
     def request_updates(
         self,
@@ -583,7 +583,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result. It fails with the errors of `apply`.
         """
-        return cast("Future[bytes | None]", run(self._submit(self._applies, request_id, data, timeout)))
+        return cast("Future[bytes | None]", run(self._applies.submit(data, request_id, timeout)))
 
     def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine.
@@ -605,7 +605,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             RequestError: The state machine raised another exception, hangs, or returned an invalid result.
             ClosedError: The client is closed.
         """
-        future = run(self._submit(self._queries, request_id=None, data=data, timeout=timeout))
+        future = run(self._queries.submit(data, request_id=None, timeout=timeout))
         return cast("bytes | None", self._result(future))
 
     def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgpack
 
 from zmqraft.constants import UPDATES_MAX
-from zmqraft.errors import CommandError, RemoteProtocolError, RequestError, ResultForgottenError
+from zmqraft.errors import CommandError, RemoteProtocolError, RequestError, ResultForgottenError, ZmqRaftError
 
 #: A result as it is sent: a value (bytes or None), a failure, or `FORGOTTEN`. A failure is a pair of the error's
 #: position in `_ERRORS` and its message.
@@ -84,13 +84,16 @@ def decode(frame: bytes) -> Any:
         raise RemoteProtocolError(f"invalid results: {error}") from error
 
 
-def to_outcomes(results: object, count_max: int, first_index: int = 0) -> Sequence[Outcome]:
+def to_outcomes(
+    results: object, count_max: int, first_index: int = 0, request_ids: Sequence[bytes] = ()
+) -> Sequence[Outcome]:
     """Convert results to outcomes: values stay as they are, and failures become exceptions.
 
     Args:
         results: The results, which may come from the network.
         count_max: The number of items in the request.
         first_index: The index of the first entry, if these are the results of entries.
+        request_ids: The request ids of those entries, for their errors.
 
     Returns:
         The outcomes, in the same order.
@@ -103,7 +106,11 @@ def to_outcomes(results: object, count_max: int, first_index: int = 0) -> Sequen
     # Usually, all results are plain values, and need no conversion.
     if VALUE_TYPES.issuperset(map(type, results)):
         return results
-    return [_to_outcome(result, index) for index, result in enumerate(results, first_index)]
+    outcomes = [_to_outcome(result, index) for index, result in enumerate(results, first_index)]
+    for outcome, request_id in zip(outcomes, request_ids, strict=False):
+        if isinstance(outcome, ZmqRaftError):
+            outcome.request_id = request_id
+    return outcomes
 
 
 def _to_outcome(result: object, index: int) -> Outcome:

@@ -437,6 +437,13 @@ class Protocols:
         "peer_id:string",
         "",
     )
+    #: Extension: asks the leader to send a follower its commit notices without delay. No response.
+    AWAIT_NOTICE: Final = FramesProtocol(
+        "AwaitNotice",
+        constants.AWAIT_NOTICE,
+        "peer_id:string",
+        "",
+    )
     #: Extension: the checksum of a follower's results for a range of entries. No response.
     DIGEST_NOTICE: Final = FramesProtocol(
         "DigestNotice",

@@ -19,6 +19,7 @@ from zmqraft.constants import ABSENT
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateRefusedError,
+    DiskFullError,
     LocalProtocolError,
     RequestExpiredError,
     RequestTimeoutError,
@@ -68,6 +69,25 @@ class TestFailover:
             assert [entry.data for entry in scripted.log] == numbers(200)
 
         scripted["1"].script[b"="] = respond
+        with_client(clients, scripted, scenario)
+
+    def test_refusal_by_next_leader_says_that_update_may_be_committed(
+        self, clients: Clients, scripted: FakePeers
+    ) -> None:
+        def append_and_resign(_: Frames) -> list[Frames]:
+            scripted.leader = "2"
+            return [Protocols.REQUEST_UPDATE.encode_response(False, "2")]
+
+        async def scenario(client: Any) -> None:
+            request_id = new_request_id()
+            with pytest.raises(DiskFullError, match="may or may not have been committed") as resent:
+                await client.request_update(request_id, b"data")
+            with pytest.raises(DiskFullError, match=r"full$") as refused:
+                await client.request_update(None, b"data")
+            assert (resent.value.request_id, refused.value.request_id) == (request_id, None)
+
+        scripted["1"].script[b"="] = append_and_resign
+        scripted["2"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, None, "full")]
         with_client(clients, scripted, scenario)
 
     def test_single_peer_restart(self, clients: Clients) -> None:
@@ -252,6 +272,23 @@ class TestLimits:
 
         scripted["1"].silent = True
         with_client(clients, scripted, scenario, in_flight_max=10)
+
+    def test_small_updates_count_toward_limit_in_bytes(
+        self, clients: Clients, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        async def scenario(client: Any) -> None:
+            futures = [await client.submit_update(bytes(1000)) for _ in range(100)]
+            with pytest.raises(RequestTimeoutError, match=r"not sent: timed out with 100 updates") as caught:
+                await client.submit_update(bytes(1000), timeout=SHORT_S)
+            assert caught.value.request_id is None
+            await until(lambda: client._limit.size == 100_000)
+            scripted["1"].silent = False
+            await asyncio.gather(*futures)
+            await assert_drained(client)
+
+        monkeypatch.setattr("zmqraft.client.io.requester._IN_FLIGHT_SIZE_MAX", 100_500)
+        scripted["1"].silent = True
+        with_client(clients, scripted, scenario)
 
     def test_close_wakes_capacity_waiters(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:

@@ -19,6 +19,7 @@ from support.process import PROXIED
 from support.process_cluster import SECRET, ProcessCluster
 from support.tcp_proxy import Link, Links
 from zmqraft.client import ZmqRaftClient
+from zmqraft.client.io.io_thread import IoThread
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
 from zmqraft.server import ZmqRaft, build_peer
@@ -43,9 +44,8 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
     async with zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as client:
         with ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as blocking:
             await asyncio.wrap_future(peer.submit(b"before"))
-            embedded = peer._host.local_updates._open_client()
-            assert embedded is not None
-            embedded._session.detector.base_timeout_s = TIMEOUT_S
+            embedded = peer._host.local_updates.client(IoThread).session
+            embedded.detector.base_timeout_s = TIMEOUT_S
             _transfer_leadership_away(peer)
             for update in (blocking.submit_update(b"before"), peer.submit(b"before")):
                 await asyncio.wrap_future(update)

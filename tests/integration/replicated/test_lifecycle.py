@@ -387,15 +387,15 @@ def test_failure_while_call_begins(
     subject: Subject, monkeypatch: pytest.MonkeyPatch, call: Callable[[Subject], object]
 ) -> None:
     (peer := subject.create()).start()
-    open_client = peer._host.local_updates._open_client
+    open_client = peer._host.local_updates.client
 
-    def open_and_fail() -> object:
-        client = open_client()
+    def open_and_fail(driver_type: type) -> object:
+        client = open_client(driver_type)
         peer.call_soon(lambda: 1 / 0)
         assert peer.wait_closed(WAIT_TIMEOUT_S)
         return client
 
-    monkeypatch.setattr(peer._host.local_updates, "_open_client", open_and_fail)
+    monkeypatch.setattr(peer._host.local_updates, "client", open_and_fail)
     with pytest.raises(ClosedError, match="the peer has failed: division by zero"):
         subject.run(lambda: call(subject))
 

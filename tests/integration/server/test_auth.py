@@ -120,6 +120,7 @@ def test_required_role_per_message_type() -> None:
             b"+",
             b"$",
             b"zmqraft.append",
+            b"zmqraft.await",
             b"zmqraft.behind",
             b"zmqraft.digest",
             b"zmqraft.mismatch",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -164,7 +163,7 @@ def test_timeout_and_cancellation(tmp_path: Path) -> None:
             alone.submit(b"")
         cancelled = alone.submit(b"1")
         assert cancelled.cancel()
-        wait_for(lambda: gc.collect() >= 0 and not alone._host.local_updates.expected, "nothing to wait for")
+        wait_for(lambda: not alone._host.local_updates.pending, "nothing to wait for")
         waiting = alone.submit(b"1")
     with pytest.raises(ClosedError):
         waiting.result(WAIT_TIMEOUT_S)
@@ -187,7 +186,6 @@ def test_pending_result_outlives_cache(tmp_path: Path) -> None:
         peer._host._results.get = lambda first, last: [FORGOTTEN] * (last + 1 - first)
         request_id = new_request_id()
         assert peer.apply(b"5", request_id=request_id) == b"5"
-        wait_for(lambda: gc.collect() >= 0 and not peer._host.local_updates.expected, "the call to end")
         with pytest.raises(ResultForgottenError, match="committed as entry 2"):
             peer.apply(b"5", request_id=request_id)
         assert peer.apply(b"1") == b"6"

@@ -73,7 +73,7 @@ def change(cluster: ProcessCluster, client: ZmqRaftClient, ids: str) -> None:
 
 def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client starts with a single peer, which dies before the client has needed another."""
-    monkeypatch.setattr("zmqraft.client.io.base._MEMBERS_INTERVAL_S", 0.1)
+    monkeypatch.setattr("zmqraft.client.io.requester._MEMBERS_INTERVAL_S", 0.1)
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.enter_context(ZmqRaftClient(cluster.urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S))

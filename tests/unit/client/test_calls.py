@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.session_driver import SECRET, Driver, Sink
+from support.session_driver import Driver, Sink
 from zmqraft.client.session.calls import ApplyRequest
 from zmqraft.constants import APPLY, REQUEST_UPDATE
 from zmqraft.errors import ResultForgottenError
@@ -12,7 +12,7 @@ from zmqraft.protocol import new_request_id
 def test_sent_apply_is_committed_by_zmq_raft_leader() -> None:
     """NotSupportedError would claim that nothing was appended, which nobody knows."""
     driver = Driver.following()
-    request = ApplyRequest(SECRET, new_request_id(), b"data")
+    request = ApplyRequest(new_request_id(), b"data")
     request.sink = sink = Sink()
     driver.start(request)
     driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster")
@@ -25,4 +25,4 @@ def test_sent_apply_is_committed_by_zmq_raft_leader() -> None:
     assert sink.pending
     driver.committed(update, 7)
     assert isinstance(sink.result, ResultForgottenError)
-    assert sink.result.index == 7
+    assert (sink.result.index, sink.result.request_id) == (7, sent.id)

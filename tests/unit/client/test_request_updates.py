@@ -114,7 +114,7 @@ class TestFailures:
         harness.thread.deferred, harness.stream._stream._in_flight = [], 10
         harness.fill()
         pipeline = harness.stream._stream._pipeline
-        pipeline._count_max, pipeline._updates = 10, EmptiedByAnotherThread(pipeline._updates)
+        pipeline._count_max, pipeline.queued = 10, EmptiedByAnotherThread(pipeline.queued)
         harness.thread.run_deferred()
         assert len(pipeline.batches) == 2
 

@@ -55,6 +55,7 @@ REQUESTS = {
     "DIGEST_NOTICE": (b"zmqraft.digest", b"secret", "01", 5, 9, 2**32 - 1),
     "MISMATCH_NOTICE": (b"zmqraft.mismatch", b"secret", "01", 5, 9, 0),
     "APPLY_NOTICE": (b"zmqraft.behind", b"secret", "01"),
+    "AWAIT_NOTICE": (b"zmqraft.await", b"secret", "01"),
     "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data"),
     "APPLY": (b"zmqraft.apply", b"secret", b"table", b"data"),
     "QUERY": (b"zmqraft.query", b"secret", b"table", b"data"),

@@ -3,7 +3,7 @@
 A client consists of a *session* (`ClientSession`), which tracks the requests and finds the leader without doing any
 I/O, and a *driver* (`Driver`), which runs the session's sockets in a thread or in an event loop. Only the driver's
 thread may change the session, so a client passes functions to ``driver.call``. Each request reports its outcome to a
-*sink*: the caller's future, or an object that distributes the outcome of a batch among several futures.
+*sink*, which completes the futures of its callers; see `zmqraft.client.io.requester`.
 
 Methods that wait are coroutines. In a blocking client, they block instead of suspending; see
 `zmqraft.client.io.waiting`.
@@ -12,43 +12,39 @@ Methods that wait are coroutines. In a blocking client, they block instead of su
 from __future__ import annotations
 
 import dataclasses
-import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar, Final, TypeVar, Unpack, cast
+from typing import Any, ClassVar, TypeVar, Unpack, cast
 
 from zmqraft.client.arguments import (
-    Bytes,
     ClientKeywords,
     ClientOptions,
     Urls,
     check_count,
     check_integer,
-    deadline_after,
     parse_urls,
 )
 from zmqraft.client.io.driver import Driver
+from zmqraft.client.io.requester import CallQueue, Requester, new_session
 from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
-from zmqraft.client.io.updates import Update, UpdateQueue
-from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
-from zmqraft.client.session.calls import BatchApplyRequest, BatchQueryRequest, OutcomesSink, QueryRequest
+from zmqraft.client.io.updates import Update
+from zmqraft.client.io.waiting import ItemQueue
+from zmqraft.client.session.calls import apply_request, query_request
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
 from zmqraft.client.session.requests import (
-    BatchSink,
     ClusterInfo,
     ClusterInfoRequest,
     ConfigUpdateRequest,
     Request,
     SessionCounters,
     TransferRequest,
+    update_request,
 )
-from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
     ConfigurationError,
-    LocalProtocolError,
     RequestError,
     RequestTimeoutError,
 )
@@ -60,10 +56,6 @@ from zmqraft.protocol.url import parse_url
 #: Idle timeout after which a single-peer subscriber requests the broadcast URL again, in seconds. Silence is normal for
 #: such a subscriber, because its peer publishes only while it is the leader.
 _PEER_IDLE_TIMEOUT_S = 5.0
-#: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
-_MEMBERS_INTERVAL_S = 10.0
-#: The maximum total size of the updates in flight, in bytes.
-_IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
 #: Pause before a membership change is retried after a conflict with another one, in seconds.
 _CHANGE_PAUSE_S = 0.1
 #: A membership change is retried only if this many seconds are left until the deadline. After a conflict, the caller
@@ -73,9 +65,6 @@ _CHANGE_ATTEMPT_S = 1.0
 _TRANSFER_POLL_S = 0.02
 #: How long a client keeps waiting for a leadership transfer after the leader's own time limit, in seconds.
 _TRANSFER_MARGIN_S = 0.5
-
-#: The position of the future in an `Update` tuple.
-_FUTURE: Final = 3
 
 _T = TypeVar("_T")
 
@@ -102,141 +91,6 @@ def check_member(peer_id: str, members: Mapping[str, str]) -> None:
         raise ConfigurationError(f"{peer_id!r} is not a member; the members are {', '.join(members)}")
 
 
-class RequestFutureBase:
-    """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
-
-    #: Cleared on completion, so that a retained future does not keep the client alive.
-    _client: LogClientBase | None = None
-    #: None until an update is sent, and after completion. The updates in a batch share one request.
-    _request: Request | None = None
-    #: Bytes counted against the in-flight limit.
-    _size = 0
-
-    def detach(self) -> None:
-        """Forget the finished request, and release its share of the in-flight limit. Runs in the driver's thread."""
-        client = self._client
-        self._client = None
-        self._request = None
-        if client is not None and self._size:
-            client._limit.release(self._size)
-
-    def cancel_request(self) -> None:
-        """Cancel the request, unless it has finished."""
-        client = self._client
-        if client is not None:
-            client._driver.call_if_open(self._cancel)
-
-    def _cancel(self, _now: float) -> None:
-        """Carry out `cancel_request` in the driver's thread, where the request may have finished meanwhile."""
-        if self._client is not None:
-            if self._request is not None:
-                self._request.abandon(self._client._session)
-            self.detach()
-
-
-class Futures:
-    """A `BatchSink` that passes the index of each update to the future of that update.
-
-    The futures are `RequestFutureBase` objects. A future whose ``_client`` is None is already done or cancelled.
-    """
-
-    def __init__(self, futures: Sequence[Any]) -> None:
-        self._futures = futures
-
-    def begin(self, request: Request, /) -> None:
-        for future in self._futures:
-            future._request = request
-
-    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
-        pending = []
-        for future, request in zip(self._futures, requests, strict=True):
-            if future._client is not None:
-                future._request = request
-                request.sink = future
-                pending.append(request)
-        return pending
-
-    def set_result(self, result: Any, /) -> None:
-        # The result is the index of the last update, and the indexes of a batch are consecutive.
-        first_index = result - len(self._futures) + 1
-        self.deliver(range(first_index, result + 1))
-
-    def deliver(self, outcomes: Sequence[object], /) -> None:
-        """Complete one future per outcome, in order. There may be fewer outcomes than futures."""
-        client = None
-        size = 0
-        count = 0
-        for future, outcome in zip(self._futures, outcomes, strict=False):
-            if future._client is None:  # cancelled
-                continue
-            if isinstance(outcome, Exception):
-                future.set_exception(outcome)
-                continue
-            # This does the work of `detach`, but releases the capacity only once for the whole batch.
-            client = future._client
-            size += future._size
-            count += 1
-            future._client = None
-            future._request = None
-            future.resolve(outcome)
-        if client is not None:
-            client._limit.release(size, count)
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        for future in self._futures:
-            if future._client is not None:
-                future.set_exception(exception)
-
-
-class _Outcomes(Futures):
-    """An `OutcomesSink` that passes each result or error of the state machine to the future that awaits it."""
-
-    # The result of such a batch is already a sequence of outcomes.
-    set_result = Futures.deliver
-
-    def skip(self, count: int, /) -> _Outcomes:
-        return _Outcomes(self._futures[count:])
-
-
-class FutureQueue(UpdateQueue):
-    """Batches updates, and passes the log index of each to its caller's future."""
-
-    def _take(self) -> list[Update]:
-        # Drop the updates that were cancelled while they were queued. Their futures have no client anymore.
-        return [update for update in super()._take() if update[_FUTURE]._client is not None]
-
-    def sink_for(self, updates: Sequence[Update]) -> Futures:
-        return Futures([future for _, _, _, future in updates])
-
-
-class _ApplyQueue(FutureQueue):
-    """Batches the updates whose futures receive the results of the state machine."""
-
-    batch_type = BatchApplyRequest
-
-    def sink_for(self, updates: Sequence[Update]) -> Futures:
-        return _Outcomes([future for _, _, _, future in updates])
-
-
-class QueryQueue(_ApplyQueue):
-    """Batches queries. They are queued as `Update` tuples without a request id."""
-
-    item_name = "query"
-
-    def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
-        secret = self._session.secret
-        queries = [data for _, data, _, _ in updates]
-        _, _, deadline, _ = updates[-1]
-        if len(queries) > 1:
-            request = BatchQueryRequest(secret, queries, cast(OutcomesSink, sink), deadline)
-            sink.begin(request)
-            self._session.start(request, now)
-            return
-        # `split` gives the request its sink, and returns nothing if the caller has cancelled.
-        for single in sink.split([QueryRequest(secret, queries, deadline)]):
-            self._session.start(single, now)
-
-
 class LogClientBase:
     """Base class of all log clients. It owns a session and its driver.
 
@@ -247,29 +101,18 @@ class LogClientBase:
     _driver_type: ClassVar[type[Driver]]
     #: Whether the client searches for the leader, instead of using only one peer.
     _follows_leader: ClassVar[bool] = False
-    #: True until the constructor has succeeded, so that `__del__` does nothing after a failed constructor.
-    _closed = True
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
         options = dataclasses.replace(options or ClientOptions(), **keywords)
         self._options = options
         self._secret = options.secret_bytes
-        self._session = ClientSession(
-            parse_urls(urls, options),
-            secret=self._secret,
-            timeout=options.rpc_timeout,
-            idle_timeout_s=options.idle_timeout or math.inf,
-            grace_delay_s=options.election_grace_delay,
-            heartbeat_s=options.heartbeat_interval,
-            members_interval_s=_MEMBERS_INTERVAL_S if self._follows_leader else math.inf,
-            follows_leader=self._follows_leader,
-        )
+        self._session = new_session(urls, options, follows_leader=self._follows_leader)
         self._driver = self._driver_type(self._session, options)
-        self._limit = InFlightLimit(self._driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
-        self._updates = FutureQueue(self._driver, self._session)
-        self._applies: UpdateQueue = _ApplyQueue(self._driver, self._session)
-        self._queries = QueryQueue(self._driver, self._session)
-        self._closed = False
+        self._requester = Requester(self._session, self._driver, options, name=f"a {type(self).__name__}")
+        self._limit = self._requester.limit
+        self._updates = CallQueue(self._requester, partial(update_request, self._secret))
+        self._applies = CallQueue(self._requester, partial(apply_request, self._secret))
+        self._queries = CallQueue(self._requester, partial(query_request, self._secret), "query")
 
     @property
     def counters(self) -> SessionCounters:
@@ -279,7 +122,7 @@ class LogClientBase:
     @property
     def closed(self) -> bool:
         """Whether `close` has been called."""
-        return self._closed
+        return self._requester.is_closed
 
     def set_urls(self, urls: Urls) -> None:
         """Replace the seed URLs, and discard all discovered peers.
@@ -298,47 +141,16 @@ class LogClientBase:
         self._session.check_seeds(peers)
         self._driver.call(partial(self._session.set_seeds, peers))
 
-    def _close(self) -> None:
-        self._closed = True
-        self._limit.close()
-        self._driver.close()
-
-    def _deadline(self, timeout: float | None) -> float:
-        """Return the deadline of a request that begins now.
-
-        This also validates ``timeout``, and raises if the caller cannot use the driver, as from another event loop.
-        """
-        self._driver.check()
-        if timeout is None:
-            timeout = self._options.timeout
-        if timeout is None:
-            return math.inf
-        return deadline_after(timeout, self._driver.now())
-
     def _send(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""
-        return self._send_until(request, self._deadline(timeout))
-
-    def _send_until(self, request: Request, deadline: float) -> Any:
-        """Like `_send`, but with an absolute deadline on the driver's clock."""
-        request.deadline = deadline
-        future = self._driver.new_future()
-        request.sink = cast(Any, future)
-        future._client = self
-        future._request = request
-        try:
-            self._driver.call(partial(self._session.start, request))
-        except BaseException:
-            future.detach()
-            raise
-        return future
+        return self._requester.send(request, self._requester.deadline(timeout))
 
     async def _wait(self, future: Any) -> Any:
         """Return the result of a future. Blocking clients override this."""
         return await future
 
     async def _read_cluster_info(self, deadline: float) -> ClusterInfo:
-        future = self._send_until(ClusterInfoRequest(self._secret), deadline)
+        future = self._requester.send(ClusterInfoRequest(self._secret), deadline)
         return cast(ClusterInfo, await self._wait(future))
 
     async def _sleep_until(self, wake_at: float) -> None:
@@ -357,7 +169,7 @@ class LogClientBase:
         Raises:
             ConfigUpdateInProgressError: Other changes were in progress until shortly before the deadline.
         """
-        deadline = self._deadline(timeout)
+        deadline = self._requester.deadline(timeout)
         expected = None
         while True:
             info = await self._read_cluster_info(deadline)
@@ -373,7 +185,7 @@ class LogClientBase:
                 continue
             request = ConfigUpdateRequest(self._secret, request_id, peers, expected=expected)
             try:
-                return cast(int, await self._wait(self._send_until(request, deadline)))
+                return cast(int, await self._wait(self._requester.send(request, deadline)))
             except ConfigUpdateInProgressError:
                 retry_at = self._driver.now() + _CHANGE_PAUSE_S
                 if retry_at + _CHANGE_ATTEMPT_S > deadline:
@@ -382,14 +194,14 @@ class LogClientBase:
 
     async def _transfer_leadership(self, peer_id: str | None, timeout: float | None) -> str:
         """Ask the leader to hand over, and wait until another member leads or the leader has given up."""
-        deadline = self._deadline(timeout)
+        deadline = self._requester.deadline(timeout)
         info = await self._read_cluster_info(deadline)
         old_id = info.leader_id
         if peer_id is not None:
             check_member(peer_id, dict(info.peers))
             if peer_id == old_id:
                 return peer_id
-        transfer = self._send_until(TransferRequest(self._secret, peer_id), deadline)
+        transfer = self._requester.send(TransferRequest(self._secret, peer_id), deadline)
         attempt_s = await self._wait(transfer)  # how long the leader will keep trying
         give_up_at = self._driver.now() + attempt_s + _TRANSFER_MARGIN_S
         while info.leader_id == old_id and self._driver.now() < give_up_at:
@@ -408,53 +220,18 @@ class LogClientBase:
             )
         return cast(str, info.leader_id)
 
-    def _new_update(
-        self, request_id: bytes | None, data: object, timeout: float | None, what: str = "update"
-    ) -> Update:
-        """Validate the data of an update or a query. ``what`` is "update" or "query".
-
-        Returns:
-            An `Update` that has no future yet.
-
-        Raises:
-            LocalProtocolError: The data or the request id is invalid.
-        """
-        if not isinstance(data, (bytes, bytearray, memoryview)):
-            raise LocalProtocolError(f"{what} data must be bytes, not {type(data).__name__}")
-        content = bytes(data)
-        if not content and what == "update":
-            raise LocalProtocolError("update data must not be empty")
-        if len(content) > self._options.data_size_max:
-            raise LocalProtocolError(
-                f"the {what} has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
-            )
-        encoded_id = encode_request_id(request_id) if request_id else None
-        return encoded_id, content, self._deadline(timeout), None
-
-    async def _submit(self, queue: UpdateQueue, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
-        """Wait for in-flight capacity, add an update or a query to a queue, and return its future."""
-        request_id, content, deadline, _ = self._new_update(request_id, data, timeout, queue.item_name)
-        size = len(content) or 1  # A query may be empty, but a future with size 0 would never release its capacity.
-        # Try `take` first, because it is cheaper than the coroutine `acquire`.
-        if not self._limit.take(size, force=not queue.needs_leader):
-            await self._limit.acquire(size, deadline)
-        future = self._driver.new_future()
-        future._client = self
-        future._size = size
-        queue.put((request_id, content, deadline, future))
-        return future
-
     def _stream_updates(self, source: UpdateInput, in_flight: int, timeout: float | None) -> UpdatesStream:
         check_count("in_flight", in_flight)
-        self._deadline(timeout)  # Report an invalid timeout now. Each update gets its own deadline later.
-        if self._closed:
+        requester = self._requester
+        requester.deadline(timeout)  # Report an invalid timeout now. Each update gets its own deadline later.
+        if self.closed:
             raise ClosedError("the client is closed")
 
         def make_update(item: object) -> Update:
-            if isinstance(item, tuple) and len(item) == 2:
-                request_id, data = item
-                return self._new_update(request_id, data, timeout)
-            return self._new_update(request_id=None, data=item, timeout=timeout)
+            request_id, data = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+            content = requester.checked(data, "update")
+            request_id = encode_request_id(request_id) if request_id else None
+            return request_id, content, requester.deadline(timeout), None
 
         return UpdatesStream(self._driver, self._session, self._limit, source, make_update, in_flight)
 
@@ -473,15 +250,11 @@ class LogClientBase:
             check_integer("snapshot_offset", snapshot_offset, lowest=0)
         request_type = LinearizableEntriesRequest if linearizable else EntriesRequest
         request = request_type(self._secret, EntriesFlow(previous_index, count, snapshot_offset))
-        request.deadline = self._deadline(timeout)
+        request.deadline = self._requester.deadline(timeout)
         return EntriesStream(self._driver, self._session, request)
 
-    def __del__(self) -> None:
-        if not self._closed:
-            self._driver.close_dropped(repr(self))
-
     def __repr__(self) -> str:
-        state = "closed" if self._closed else f"url={self._session.url!r}"
+        state = "closed" if self.closed else f"url={self._session.url!r}"
         return f"<{type(self).__name__} {state}>"
 
 
@@ -575,7 +348,7 @@ class _Subscriber(LogClientBase):
         try:
             return await awaitable
         except ClosedError:
-            if not self._closed:
+            if not self.closed:
                 raise
             raise StopAsyncIteration from None
 

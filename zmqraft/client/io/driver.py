@@ -192,8 +192,8 @@ class Driver(ABC):
         """Return a signal for one waiting thread or coroutine."""
 
     @abstractmethod
-    def close(self) -> None:
-        """Close the sockets, and fail pending requests with ClosedError. Idempotent."""
+    def close(self, error: ClosedError | None = None) -> None:
+        """Close the sockets, and fail pending requests with ``error`` or a plain ClosedError. Idempotent."""
 
     # --- for subclasses, which poll the sockets ---------------------------------------------------------------------
 

@@ -27,8 +27,8 @@ import zmq
 
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.io.base import RequestFutureBase
 from zmqraft.client.io.driver import Command, Driver
+from zmqraft.client.io.requester import RequestFutureBase
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
@@ -112,11 +112,29 @@ def _arguments_of(frame: FrameType) -> list[object]:
 def complete(future: Future[Any], result: Any = None, error: BaseException | None = None) -> None:
     """Give a future its outcome, unless it is done or cancelled."""
     # This calls the methods of `Future` itself, because `RequestFuture` overrides them to call this function.
-    with contextlib.suppress(InvalidStateError):
+    try:
         if error is None:
             Future.set_result(future, result)
         else:
             Future.set_exception(future, error)
+    except InvalidStateError:  # `contextlib.suppress` would add three Python calls to each request.
+        return
+
+
+def result_or_cancel(future: Future[_T]) -> _T:
+    """Wait for a future, and cancel it if the wait is interrupted."""
+    try:
+        return future.result()
+    except BaseException:
+        future.cancel()
+        raise
+
+
+def abandoned_call_error(message: str, request_id: bytes | None) -> RuntimeError:
+    """Return the error for a call that must not wait any longer. Like a `ZmqRaftError`, it has a ``request_id``."""
+    error = RuntimeError(message)
+    vars(error)["request_id"] = request_id
+    return error
 
 
 def check_native_threads() -> None:
@@ -180,26 +198,20 @@ class RequestFuture(RequestFutureBase, Future[_T]):
             if not has_time_left:
                 break
             if waited > _HANDLER_WAIT_S and _in_signal_handler():
-                raise RuntimeError(
+                raise abandoned_call_error(
                     f"a signal handler cannot wait for more than {_HANDLER_WAIT_S:g} s, and the request may still take "
-                    "effect; make this call after the handler returns"
+                    "effect; make this call after the handler returns",
+                    self.sent_request_id(),
                 )
             if self._pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
                 self._pending.release()  # Other threads may be waiting, too.
         # This returns the result, or raises the request's error or TimeoutError, without waiting.
         return super().result(timeout=0)
 
-    def set_result(self, result: Any) -> None:
-        """Finish the request and set its result. Called by the session."""
-        self.detach()
-        self.resolve(result)
-
-    #: Sets the result of a request that is already detached.
-    resolve = complete
+    # The caller can cancel the future at any time, so an outcome may come too late.
+    set_result = complete
 
     def set_exception(self, exception: BaseException | None) -> None:
-        """Finish the request and set its error. Called by the session."""
-        self.detach()
         complete(self, error=exception)
 
 
@@ -284,6 +296,7 @@ class IoThread(Driver):
         self._wakeup: _PollInterrupt | None = _PollInterrupt()
         self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
+        self._close_error = ClosedError("the client was closed")
         # The *released* waiters: blocked calls that have received their result, but whose threads have not run yet.
         self._released: set[object] = set()
         # Set when `_released` becomes empty.
@@ -343,9 +356,10 @@ class IoThread(Driver):
         if not self._released:
             self._all_resumed.set()
 
-    def close(self) -> None:
+    def close(self, error: ClosedError | None = None) -> None:
         if os.getpid() != self._process_id:
             return  # after a fork, the thread is gone, and its sockets belong to the parent
+        self._close_error = error or self._close_error
         self._closing = True
         self._wake()
         if self.can_wait():
@@ -378,14 +392,13 @@ class IoThread(Driver):
         self._poller.unregister(monitor_fd)
 
     def _run(self) -> None:
-        error = ClosedError("the client was closed")
         try:
             while self._iterate():
                 pass
         except BaseException as cause:
-            error = self._report_failure(cause)
+            self._close_error = self._report_failure(cause)
         finally:
-            self._finish(error)
+            self._finish(self._close_error)
 
     def _finish(self, error: ClosedError) -> None:
         """Fail all pending requests with ``error``, and close the sockets."""

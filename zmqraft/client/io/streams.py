@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.io.updates import Update, UpdateQueue
+from zmqraft.client.io.updates import Batch, Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest
-from zmqraft.client.session.requests import Request
+from zmqraft.client.session.requests import Request, update_request
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
 from zmqraft.protocol import EntryBatch, LogEntry
@@ -178,7 +178,7 @@ class _Batch:
 
     __slots__ = ("_pending_count", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
 
-    def __init__(self, pipeline: _Pipeline, count: int, size: int) -> None:
+    def __init__(self, pipeline: _Pipeline, request: Request, count: int, size: int) -> None:
         self.count = count
         self.size = size
         #: Whether all updates have finished, or, after a failure, all updates before the failed one.
@@ -188,12 +188,9 @@ class _Batch:
         #: The error of the first update that failed.
         self.error: BaseException | None = None
         self._pipeline = pipeline
-        self._requests: Sequence[Request] = ()
+        self._requests: Sequence[Request] = (request,)
         # After a split: the number of items in `indexes` that are still `_NO_INDEX`.
         self._pending_count = 0
-
-    def begin(self, request: Request, /) -> None:
-        self._requests = (request,)
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         self._requests = requests
@@ -203,10 +200,9 @@ class _Batch:
             request.sink = _SplitSink(self, position)
         return requests
 
-    def set_result(self, result: int, /) -> None:
-        # The result is the index of the last update, and the indexes of a batch are consecutive.
-        first_index = result - self.count + 1
-        self.indexes = range(first_index, result + 1)
+    def set_result(self, result: Any, /) -> None:
+        (request,) = self._requests
+        self.indexes = result if request.is_batch else [result]
         self._pipeline.on_batch_outcome(self)
 
     def set_exception(self, exception: BaseException, /) -> None:
@@ -263,7 +259,7 @@ class _Pipeline(UpdateQueue):
 
     def __init__(self, driver: Driver, session: ClientSession, limit: InFlightLimit, in_flight: int) -> None:
         # Keep several batches in flight, so that the client and the leader work in parallel.
-        super().__init__(driver, session, count_max=max(1, in_flight // _PIPELINE_DEPTH))
+        super().__init__(driver, count_max=max(1, in_flight // _PIPELINE_DEPTH))
         self.session = session
         #: Wakes the consumer when a batch is done.
         self.signal = driver.new_signal()
@@ -273,14 +269,17 @@ class _Pipeline(UpdateQueue):
         self.is_stopped = False
         self._limit = limit
 
-    def sink_for(self, updates: Sequence[Update]) -> _Batch | None:
-        size = sum([len(data) for _, data, _, _ in updates])
+    def start(self, batch: Batch, now: float) -> None:
+        own_ids, payloads, _, deadline = batch
+        size = sum(map(len, payloads))
         if self.is_stopped:
-            self._limit.release(size, len(updates))
-            return None
-        batch = _Batch(self, len(updates), size)
-        self.batches.append(batch)
-        return batch
+            self._limit.release(size, len(payloads))
+            return
+        request = update_request(self.session.secret, own_ids, payloads)
+        request.deadline = deadline
+        request.sink = _Batch(self, request, len(payloads), size)
+        self.batches.append(request.sink)
+        self.session.start(request, now)
 
     def on_batch_outcome(self, batch: _Batch, *, is_done: bool = True) -> None:
         """Record the outcome of a batch. If it has failed, cancel all later batches."""

@@ -107,6 +107,16 @@ class InFlightLimit:
             self._taken_size += size
             return True
 
+    def take_free(self, count_max: int, size: int) -> int:
+        """Reserve free capacity for up to ``count_max`` updates of ``size`` bytes each, and return their number."""
+        if self._waiting or not self._driver.can_wait():
+            return 0
+        with self._callers_lock:
+            count = max(min(count_max, self._count_max - self.count, (self._size_max - self.size) // size), 0)
+            self._taken_count += count
+            self._taken_size += count * size
+            return count
+
     async def acquire(self, size: int, deadline: float) -> None:
         """Wait for capacity for an update of ``size`` bytes, and reserve it.
 
@@ -155,7 +165,8 @@ class InFlightLimit:
         """Release the capacity of ``count`` finished updates with a total of ``size`` bytes."""
         self._released_count += count
         self._released_size += size
-        self._admit()
+        if self._waiting:
+            self._admit()
 
     def _reserve(self, size: int) -> None:
         # Only callers may change the totals of what was taken, so the driver counts this as a negative release.

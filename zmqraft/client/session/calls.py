@@ -17,6 +17,7 @@ from zmqraft.client.session.requests import (
     Request,
     RequestContext,
     UpdateRequest,
+    assign_ids,
     decode_leader_id,
 )
 from zmqraft.constants import APPLY, QUERY, REQUEST_UPDATE
@@ -27,35 +28,24 @@ from zmqraft.protocol.results import Outcome
 
 
 class OutcomesSink(BatchSink, Protocol):
-    """A `BatchSink` whose result is a sequence with one outcome per item of the batch."""
+    """A `BatchSink` that can receive its outcomes in parts."""
 
     def deliver(self, outcomes: Sequence[Outcome], /) -> None:
-        """Complete the first items of the batch with these outcomes. A later `split` omits the completed items."""
-
-    def skip(self, count: int, /) -> OutcomesSink:
-        """Return a sink for the outcomes after the first ``count``."""
+        """Complete the next items of the batch with these outcomes. Later calls concern only the other items."""
 
 
 def _unsupported(method: str) -> NotSupportedError:
     return NotSupportedError(f"{method}() needs a zmqraft leader, but the leader runs zmq-raft; nothing was sent")
 
 
-def _finish_one(request: Request, outcome: Outcome, session: RequestContext) -> None:
-    """End a request that has a single caller, with a result or an error."""
-    if isinstance(outcome, Exception):
-        session.fail(request, outcome)
-    else:
-        session.finish(request, outcome)
-
-
 class ApplyRequest(UpdateRequest):
-    """Apply (an extension) with one update. The result is that of the state machine."""
+    """Apply (an extension) with one update. The result is its outcome."""
 
     __slots__ = ("_data",)
 
-    def __init__(self, secret: bytes, request_id: bytes, data: bytes, *, deadline: float = math.inf) -> None:
+    def __init__(self, request_id: bytes, data: bytes) -> None:
         # This skips the encoding in `UpdateRequest`. The frames depend on the leader, so `prepare` builds them.
-        Request.__init__(self, [request_id], deadline=deadline)
+        Request.__init__(self, [request_id])
         self._data = data
 
     def prepare(self, session: RequestContext, now: float) -> bool:
@@ -73,9 +63,9 @@ class ApplyRequest(UpdateRequest):
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
         # The reply to a plain update has no frame with results.
         decoded = results.decode(rest[0]) if rest else [results.FORGOTTEN]
-        (outcome,) = results.to_outcomes(decoded, count_max=1, first_index=index)
+        (outcome,) = results.to_outcomes(decoded, count_max=1, first_index=index, request_ids=self.request_ids)
         session.record_commit(self, index, now)
-        _finish_one(self, outcome, session)
+        session.finish(self, outcome)
 
 
 class BatchApplyRequest(BatchUpdateRequest):
@@ -84,15 +74,18 @@ class BatchApplyRequest(BatchUpdateRequest):
     __slots__ = ()
 
     message_type = APPLY
-    single_type = ApplyRequest
     sink: OutcomesSink
 
+    def new_single(self, secret: bytes, request_id: bytes, data: bytes) -> UpdateRequest:
+        return ApplyRequest(request_id, data)
+
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
-        first_index = index - self.count + 1  # The reply has the index of the batch's last entry.
+        count = len(self.request_ids)
+        first_index = index - count + 1  # The reply has the index of the batch's last entry.
         decoded = results.decode(b"".join(rest))
-        outcomes = results.to_outcomes(decoded, self.count, first_index)
+        outcomes = results.to_outcomes(decoded, count, first_index, self.request_ids)
         session.record_commit(self, index, now)
-        if len(outcomes) == self.count:
+        if len(outcomes) == count:
             session.finish(self, outcomes)
         else:
             # The reply is partial. Each remaining update is sent again on its own, to fetch its result.
@@ -100,14 +93,26 @@ class BatchApplyRequest(BatchUpdateRequest):
             session.replace(self, self.unbatch(), now)
 
 
+def apply_request(secret: bytes, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> Request:
+    """Return the request for one or more updates whose callers get the results of the leader's state machine."""
+    request_ids = assign_ids(own_ids)
+    if len(payloads) == 1:
+        return ApplyRequest(request_ids[0], payloads[0])
+    return BatchApplyRequest(secret, request_ids, payloads)
+
+
 class QueryRequest(Request):
-    """Query (an extension) with one query. The result is that of the state machine."""
+    """Query (an extension) with one or more queries. The result is their outcomes."""
 
-    __slots__ = ("_first_sent_at", "count")
+    __slots__ = ("_first_sent_at", "_queries")
 
-    def __init__(self, secret: bytes, queries: Sequence[bytes], deadline: float = math.inf) -> None:
-        super().__init__([b"", QUERY, secret, *results.pack_queries(queries)], deadline=deadline)
-        self.count = len(queries)
+    is_batch = True
+    sink: OutcomesSink
+
+    def __init__(self, secret: bytes, queries: Sequence[bytes]) -> None:
+        super().__init__([b"", QUERY, secret, *results.pack_queries(queries)])
+        # The queries that have no result yet.
+        self._queries = queries
         self._first_sent_at = math.inf
 
     def prepare(self, session: RequestContext, now: float) -> bool:
@@ -124,55 +129,33 @@ class QueryRequest(Request):
             # proved patient, because the leader does not learn of a caller that cancels or dies.
             waited = max(now - self._first_sent_at, results.FIRST_WAIT_MAX)
             wait_max = min(waited, max(self.deadline - now, 0))
-            self.frames = [self.id, QUERY, session.secret, *results.pack_queries(self._queries(), wait_max)]
+            self.frames = [self.id, QUERY, session.secret, *results.pack_queries(self._queries, wait_max)]
             session.resend(self, now)
             return
         value = results.decode(frames[0])
         # The leader replies with an array of results. Any other peer replies with the leader's id, or nil.
         if isinstance(value, tuple):
-            self._finish(results.to_outcomes(value, self.count), session, now)
+            self._finish(results.to_outcomes(value, len(self._queries)), session, now)
         else:
             session.on_not_leader(self, decode_leader_id(value), now)
 
     def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
-        _finish_one(self, outcomes[0], session)
-
-    def _queries(self) -> list[bytes]:
-        *_, table, data = self.frames
-        queries, _ = results.unpack_queries(table, data)
-        return queries
-
-
-class BatchQueryRequest(QueryRequest):
-    """Query (an extension) with several queries. The result is their outcomes."""
-
-    __slots__ = ("_abandoned_count",)
-
-    sink: OutcomesSink
-
-    def __init__(self, secret: bytes, queries: Sequence[bytes], sink: OutcomesSink, deadline: float = math.inf) -> None:
-        super().__init__(secret, queries, deadline)
-        self.sink = sink
-        # The number of callers that have cancelled. The batch is cancelled once all of them have.
-        self._abandoned_count = 0
-
-    def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
-        if len(outcomes) == self.count:
+        self._queries = self._queries[len(outcomes) :]
+        if not self._queries:
             session.finish(self, outcomes)
             return
-        self.sink.deliver(outcomes)
         # The reply is partial. The remaining queries are sent again as one batch, because a message for each query
-        # could overflow the leader's queue.
-        queries = self._queries()[len(outcomes) :]
-        rest = BatchQueryRequest(session.secret, queries, self.sink.skip(len(outcomes)), self.deadline)
-        rest.sink.begin(rest)
-        session.replace(self, [rest], now)
+        # could overflow the leader's queue. Its id is new, so that a repeated reply cannot pass for their results.
+        self._first_sent_at = math.inf
+        session.change_id(self, [QUERY, session.secret, *results.pack_queries(self._queries)])
+        session.resend(self, now)
+        self.sink.deliver(outcomes)
 
     def unbatch(self) -> Sequence[Request]:
         _, _, secret, *_ = self.frames
-        return self.sink.split([QueryRequest(secret, [query], self.deadline) for query in self._queries()])
+        return self.sink.split([QueryRequest(secret, [query]) for query in self._queries])
 
-    def abandon(self, session: RequestContext) -> None:
-        self._abandoned_count += 1
-        if self._abandoned_count == self.count:
-            session.cancel(self)
+
+def query_request(secret: bytes, _own_ids: Sequence[bytes | None], queries: Sequence[bytes]) -> Request:
+    """Return the request for one or more queries of the leader's state machine."""
+    return QueryRequest(secret, queries)

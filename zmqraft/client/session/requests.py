@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, Protocol
 
@@ -47,7 +47,7 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol.frames import encode_request_id
 from zmqraft.protocol.packing import pack_updates, unpack
-from zmqraft.protocol.request_id import new_request_id, request_id_age_s
+from zmqraft.protocol.request_id import new_request_id, new_request_ids, request_id_age_s
 from zmqraft.protocol.schema import FramesProtocol, Protocols
 from zmqraft.protocol.url import NO_KEY, with_key
 
@@ -208,17 +208,21 @@ class Request:
         deadline: The time at which the request times out, on the session's clock.
         live: Whether the request is pending. The session maintains this and the following attributes.
         sent_at: The time at which the request was last sent, or 0 if it has never been sent.
+        is_resent: Whether it has been sent more than once, so that a refusal says nothing about the earlier attempts.
         touched_at: The time at which its RPC timeout was last restarted.
         number: The request's position among all requests of the session, or 0 until the request is started.
         sequence: The request's position among all messages sent on the current connection.
         duplicates: Other requests with the same id, which share its outcome.
+        has_gaps: Whether some of its callers have cancelled. Its sink sets this.
     """
 
     __slots__ = (
         "deadline",
         "duplicates",
         "frames",
+        "has_gaps",
         "id",
+        "is_resent",
         "live",
         "number",
         "sent_at",
@@ -232,6 +236,8 @@ class Request:
     liveness: Liveness = Liveness.REPLIES
     #: The prefix of the message id, if the session assigns that id.
     id_prefix = b""
+    #: Whether the result is a sequence, with one outcome per caller.
+    is_batch: ClassVar[bool] = False
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
         self.frames = frames
@@ -240,10 +246,15 @@ class Request:
         self.deadline = deadline
         self.live = False
         self.sent_at = 0.0
+        self.is_resent = False
         self.touched_at = 0.0
         self.number = 0
         self.sequence = 0
         self.duplicates: list[Request] | None = None
+        self.has_gaps = False
+
+    def on_start(self, session: RequestContext) -> None:
+        """Begin any work that needs no peer. The session has just accepted the request."""
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         """Prepare for each transmission. Return False if the request must not be sent now."""
@@ -253,6 +264,12 @@ class Request:
         """Handle the frames of a reply, without the id. Raises RemoteProtocolError if they are malformed."""
         raise NotImplementedError
 
+    def on_send(self, session: RequestContext) -> None:
+        """Follow up on each transmission, once the session has queued the message."""
+
+    def take_over(self, request: Any, session: RequestContext) -> None:
+        """Continue in the place of a request with the same id and type, which was cancelled or has timed out."""
+
     def on_remove(self, session: RequestContext) -> None:
         """Clean up after the session has removed the request."""
 
@@ -260,13 +277,14 @@ class Request:
         """Return one request per caller. Only a batch has more than one."""
         return (self,)
 
-    def abandon(self, session: RequestContext) -> None:
-        """Handle cancellation by one caller. A batch continues until all of its callers have cancelled."""
-        session.cancel(self)
-
     def timeout_message(self) -> str:
         """Return the message for RequestTimeoutError."""
         return "the request timed out. It is read-only, so it is safe to retry."
+
+    @property
+    def request_ids(self) -> Sequence[bytes]:
+        """The request ids of the entries that this request appends to the log."""
+        return ()
 
 
 class UpdateRequest(Request):
@@ -318,12 +336,13 @@ class UpdateRequest(Request):
             " Retry it with the same request id."
         )
 
+    @property
+    def request_ids(self) -> Sequence[bytes]:
+        return [self.id]
+
 
 class BatchSink(ResultSink, Protocol):
-    """Receives the outcome of a batch. The result is the last index; the indexes of a batch are consecutive."""
-
-    def begin(self, request: Request, /) -> None:
-        """Record the request that carries the batch."""
+    """Receives the outcome of a batch. The result is a sequence with one outcome per item."""
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         """Give a sink to each of the requests into which the batch is split, one per update.
@@ -334,32 +353,35 @@ class BatchSink(ResultSink, Protocol):
 
 
 class BatchUpdateRequest(UpdateRequest):
-    """Updates (an extension): a batch of updates in one message.
+    """Updates (an extension): a batch of updates in one message. The result is their indexes.
 
     The batch is split into one request per update if the leader does not support batches or rejects this batch. It is
     also split before a retry if some of its callers have cancelled, so that their updates are not sent again.
     """
 
-    __slots__ = ("_abandoned_count", "count")
+    __slots__ = ("_request_ids",)
 
+    is_batch = True
     message_type: ClassVar[bytes] = UPDATES
-    #: The class of the requests into which the batch is split.
-    single_type: ClassVar[Callable[..., UpdateRequest]] = UpdateRequest
     sink: BatchSink
 
-    def __init__(
-        self, secret: bytes, updates: Sequence[tuple[bytes, bytes]], sink: BatchSink, deadline: float = math.inf
-    ) -> None:
-        """Encode ``updates``, which are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
-        frames = [self.message_type, secret, *pack_updates(updates)]
+    def __init__(self, secret: bytes, request_ids: list[bytes], payloads: Sequence[bytes]) -> None:
+        """Encode the updates. Raises LocalProtocolError if one is invalid."""
+        packed = pack_updates(zip(request_ids, payloads, strict=True))
         # This skips `UpdateRequest.__init__`, which encodes a single update.
-        Request.__init__(self, [new_request_id(), *frames], sink, deadline)
-        self.count = len(updates)
-        # The number of callers that have cancelled.
-        self._abandoned_count = 0
+        Request.__init__(self, [new_request_id(), self.message_type, secret, *packed])
+        self._request_ids = request_ids
+
+    @property
+    def request_ids(self) -> Sequence[bytes]:
+        return self._request_ids
+
+    def new_single(self, secret: bytes, request_id: bytes, data: bytes) -> UpdateRequest:
+        """Return the request for one of the updates, when the batch is split."""
+        return UpdateRequest(secret, request_id, data)
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        if session.is_zmqraft and not self._abandoned_count:
+        if session.is_zmqraft and not self.has_gaps:
             return True
         session.replace(self, self.unbatch(), now)
         return False
@@ -373,21 +395,37 @@ class BatchUpdateRequest(UpdateRequest):
         else:
             super().receive(frames, session, now)
 
+    def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        session.record_commit(self, index, now)
+        # The reply has the index of the last update, and the indexes of a batch are consecutive.
+        session.finish(self, range(index - len(self.request_ids) + 1, index + 1))
+
     def unbatch(self) -> Sequence[Request]:
         _, _, secret, table, data = self.frames
         singles = []
-        single_type = type(self).single_type
         first_index = 0  # The updates are packed like log entries, but have no indexes yet.
         for update in unpack(first_index, table, data):
-            single = single_type(secret, update.request_id, update.data, deadline=self.deadline)
+            single = self.new_single(secret, update.request_id, update.data)
+            single.deadline = self.deadline
             single.sent_at = self.sent_at
             singles.append(single)
         return self.sink.split(singles)
 
-    def abandon(self, session: RequestContext) -> None:
-        self._abandoned_count += 1
-        if self._abandoned_count == self.count:
-            session.cancel(self)
+
+def assign_ids(own_ids: Sequence[bytes | None]) -> list[bytes]:
+    """Return the request ids of a batch: the caller's own id for each update that has one, and otherwise a new one."""
+    new_ids = new_request_ids(len(own_ids))
+    if not any(own_ids):
+        return new_ids
+    return [own_id or new_id for own_id, new_id in zip(own_ids, new_ids, strict=True)]
+
+
+def update_request(secret: bytes, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> Request:
+    """Return the request for one or more updates whose callers get their indexes."""
+    request_ids = assign_ids(own_ids)
+    if len(payloads) == 1:
+        return UpdateRequest(secret, request_ids[0], payloads[0])
+    return BatchUpdateRequest(secret, request_ids, payloads)
 
 
 class ConfigUpdateRequest(Request):
@@ -443,6 +481,10 @@ class ConfigUpdateRequest(Request):
             f"the membership change with request id {self.id.hex()} timed out, and may or may not take effect."
             " Retry it with the same request id."
         )
+
+    @property
+    def request_ids(self) -> Sequence[bytes]:
+        return [self.id]
 
 
 class TransferRequest(Request):

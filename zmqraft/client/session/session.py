@@ -27,6 +27,7 @@ on probes, polls, retransmissions and timeouts.
 
 from __future__ import annotations
 
+import copy
 import enum
 import heapq
 import math
@@ -56,6 +57,7 @@ from zmqraft.errors import (
     NotLeaderError,
     NotSupportedError,
     RemoteProtocolError,
+    ZmqRaftError,
 )
 from zmqraft.protocol.frames import encode_uint
 from zmqraft.protocol.schema import Protocols
@@ -180,6 +182,7 @@ class ClientSession:
         #: The members of each foreign cluster about which a warning has been logged.
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
         self.closed = False
+        self._close_error: Exception = ClosedError("the client is closed")
         #: Why the peer does not respond, if known. Included in timeout errors.
         self.problem: str | None = None
         #: A function that returns why the current connection gets no response, or None. The driver sets it.
@@ -234,7 +237,7 @@ class ClientSession:
     def start(self, request: Request, now: float) -> None:
         """Start a request. Its sink may be called from within this method."""
         if self.closed:
-            request.sink.set_exception(ClosedError("the client is closed"))
+            request.sink.set_exception(copy.copy(self._close_error))
             return
         request.live = True
         if not request.number:  # A request from `replace` already has the number of the request that it replaces.
@@ -249,6 +252,7 @@ class ClientSession:
             request.id = self.new_id(request.id_prefix)
             request.frames[0] = request.id
         self._requests[request.id] = request
+        request.on_start(self)
         if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
         elif self._phase is _LinkPhase.IDLE:
@@ -282,6 +286,12 @@ class ClientSession:
     def add_seeds(self, peers: Sequence[tuple[str | None, str]]) -> None:
         """Add seed peers for leader discovery."""
         self._peers.add_seeds(peers)
+
+    def pin_cluster(self, cluster_id: str, now: float) -> None:
+        """Ignore the peers of other clusters from now on, and leave such a peer if it is the current one."""
+        self.cluster_id = cluster_id
+        if self.ready and self.link_cluster_id not in (None, cluster_id):
+            self._search(now, suspect=self.url)
 
     def rediscover_leader(self, now: float) -> None:
         """Restart leader discovery, unless a large reply is still arriving."""
@@ -442,6 +452,7 @@ class ClientSession:
         for single in request.unbatch():
             error = single.timeout_error(single.timeout_message() + reason)
             error.problem = problem
+            error.request_id = next(iter(single.request_ids), None)
             single.sink.set_exception(error)
 
     def explain(self) -> str | None:
@@ -457,11 +468,13 @@ class ClientSession:
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
         self.closed = True
+        self._close_error = error or ClosedError("the client was closed")
         self._disconnect()
         for request in list(self._requests.values()):
             duplicates = request.duplicates or []
             for item in [request, *duplicates]:
-                self._fail_one(item, error or ClosedError("the client was closed while the request was pending"))
+                self.remove(item)
+                _fail_in_doubt(item, self._close_error)
 
     # --- reply handling, called by requests -------------------------------------------------------------------------
 
@@ -482,8 +495,13 @@ class ClientSession:
 
     def fail(self, request: Request, error: Exception) -> None:
         """Fail a request and its duplicates with an error."""
+        # A leader that has lost its role rejects even the updates that it has appended.
+        is_in_doubt = request.is_resent or isinstance(error, NotLeaderError)
         for finished in self._end(request):
-            finished.sink.set_exception(error)
+            if is_in_doubt:
+                _fail_in_doubt(finished, error)
+            else:
+                finished.sink.set_exception(error)
 
     def on_not_leader(self, request: Request, leader_id: str | None, now: float) -> None:
         """Search for the leader, starting with ``leader_id``. A single-peer session fails the request instead."""
@@ -541,7 +559,8 @@ class ClientSession:
         """Let a request with the id of a pending request share that request's outcome, instead of sending it."""
         if type(duplicate) is not type(request):
             error = LocalProtocolError(f"request id {duplicate.id.hex()} is in use by another type of request")
-            self._fail_one(duplicate, error)
+            self.remove(duplicate)
+            duplicate.sink.set_exception(error)
         else:
             earlier_duplicates = request.duplicates or []
             request.duplicates = [*earlier_duplicates, duplicate]
@@ -549,14 +568,11 @@ class ClientSession:
     def _send_request(self, request: Request, now: float) -> None:
         if request.prepare(self, now):
             request.sequence = UNSENT
+            request.is_resent = request.sent_at != 0
             request.sent_at = now
             self._outbox.append((request, request.frames))
             self.detector.await_reply(request, now)
-
-    def _fail_one(self, request: Request, error: Exception) -> None:
-        """Fail a request, but not its duplicates."""
-        self.remove(request)
-        request.sink.set_exception(error)
+            request.on_send(self)
 
     def _end(self, request: Request) -> list[Request]:
         """Remove a request and its duplicates, and return all of them."""
@@ -593,12 +609,15 @@ class ClientSession:
         successor.duplicates = duplicates[1:]
         successor.sequence = request.sequence
         successor.sent_at = request.sent_at
+        successor.is_resent = request.is_resent
         self._requests[request.id] = successor
         self.detector.replace(request, successor)
         outbox: deque[tuple[Request | None, list[bytes]]] = deque()
         for owner, frames in self._outbox:
             outbox.append((successor if owner is request else owner, frames))
         self._outbox = outbox
+        request.on_remove(self)
+        successor.take_over(request, self)
 
     # --- leader discovery -------------------------------------------------------------------------------------------
 
@@ -777,6 +796,22 @@ class ClientSession:
             if not self.follows_leader:
                 self.problem = self.diagnose()
             self._rediscover(now)
+
+
+def _fail_in_doubt(request: Request, error: Exception) -> None:
+    """Fail a request that may have taken effect. The caller of an update gets an error that says so, with its id."""
+    if not request.request_ids or not isinstance(error, ZmqRaftError):
+        request.sink.set_exception(error)
+        return
+    for single in request.unbatch():
+        own_error = copy.copy(error)
+        own_error.__cause__ = error.__cause__
+        own_error.request_id = single.id
+        own_error.args = (
+            f"{str(error).removesuffix('.')}. The update with request id {single.id.hex()} may or may not have been "
+            "committed, so with another id, it could be applied twice.",
+        )
+        single.sink.set_exception(own_error)
 
 
 class _Probe(ClusterInfoRequest):

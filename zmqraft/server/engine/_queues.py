@@ -160,13 +160,14 @@ class ApplyQueue:
         self._taken_size += size + _JOB_SIZE * len(batches)
         return EntryBatch.join(batches)
 
-    def finish(self, applied_index: int) -> None:
+    def finish(self, applied_index: int, wakes_peer: bool = True) -> None:
         """Report that the jobs from `take` are done, and that the state machine is at ``applied_index``."""
         with self._lock:
             self.size -= self._taken_size
             self.applied_index = applied_index
             self._taken_size = 0
-        self._peer.set()
+        if wakes_peer:
+            self._peer.set()
 
 
 @dataclass(slots=True)

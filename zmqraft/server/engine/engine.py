@@ -402,6 +402,7 @@ class Engine:
             is_settled = raft.role is Role.FOLLOWER and raft.log.last_term == raft.current_term
         return (
             is_settled
+            and raft.first_commit_index is not None
             # The leader is a member, and the configuration and the cluster id are stored.
             and raft.is_configuration_known
             and raft.leader_id in raft.configuration.urls
@@ -598,6 +599,8 @@ class Engine:
             self._disk.receive_notice(frames[2:], now)
         elif message_type == constants.APPLY_NOTICE:
             self._apply_monitor.receive_notice(frames[2:], now)
+        elif message_type == constants.AWAIT_NOTICE:
+            self._receive_await_notice(frames[2:])
         elif InboundRpcs.is_peer_type(message_type):
             reply = self.inbound.handle(identity, message_id, frames[2:], entries, now, self.clock.latest)
             if reply is not None:
@@ -624,6 +627,12 @@ class Engine:
         reason = self.commands.add(*route, caller.key.encode(), header, body, now)
         if reason is not None:
             self._drop(reason)
+
+    def _receive_await_notice(self, frames: Sequence[bytes]) -> None:
+        """Tell a follower of the next commits without delay, because its application waits for an entry."""
+        _, _, peer_id = Protocols.AWAIT_NOTICE.decode_request(frames)
+        # The entry is in the log, or in the next batch. The sender names no index, so the effect cannot last longer.
+        self.raft.request_commit_notice(peer_id, self.raft.log.last_index + 1)
 
     def _receive_query(self, frames: Sequence[bytes], caller: Caller | None, now: float) -> None:
         """Handle a Query, which is a linearizable read of a state machine that is not exclusive."""

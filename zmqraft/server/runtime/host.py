@@ -27,6 +27,8 @@ from typing import Any, Literal, NoReturn, Protocol, TypeVar
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.api.state_machine import Route as Route
+from zmqraft.client.io.driver import Driver
+from zmqraft.client.io.requester import Requester
 from zmqraft.constants import (
     CUSTOM_ID_PREFIX,
     DIGEST_NOTICE,
@@ -58,7 +60,7 @@ from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
 from zmqraft.server.runtime.divergence import DivergenceDetector
 from zmqraft.server.runtime.interface import ClusterView, LeaderHandle, PeerSurvey, QueueOptions
-from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
+from zmqraft.server.runtime.local_updates import LocalUpdates
 from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.server.runtime.scrub import Scrubber
 from zmqraft.storage import FileLog
@@ -141,7 +143,7 @@ class Platform(Protocol):
     def reply(self, replies: ReplyQueue) -> None:
         """Send replies to clients and other peers."""
 
-    def connect(self, peers: list[tuple[str, str]], kind: type[InternalClientBase]) -> InternalClientBase:
+    def connect(self, peers: list[tuple[str, str]], driver_type: type[Driver]) -> Requester:
         """Return a client of this cluster. It finds the leader through ``peers``, as ``(id, url)``. Thread-safe."""
 
     def emit(self, event: str, *values: Any) -> object:
@@ -329,8 +331,10 @@ class Host:
         self.machine = machine
         machine.check_log(log)
         check_data(settings, log, persistence, is_exclusive=machine.is_exclusive)
+        own_index = 0
         if machine.has_state:
-            check_first_start(persistence, self._call_machine(lambda: machine.last_applied))
+            own_index = self._call_machine(lambda: machine.last_applied)
+            check_first_start(persistence, own_index)
         deferred = self._find_deferred(log)
         last_applied = self._call_machine(partial(self._catch_up_with, log.snapshot))
         engine = Engine(
@@ -356,6 +360,11 @@ class Host:
         self.local_updates = LocalUpdates(
             settings, engine.last_applied, self._results, platform.connect, self._in_own_thread, wake_machine
         )
+        if own_index:
+            self.local_updates.allow_stale_queries(own_index)
+        self._inform_local_calls()
+        # Whether `_calls` has a call of `HostedMachine.run_due`.
+        self._is_machine_due = False
         #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
         #: A copy of `LogBase.prune_index` for other threads, which must not read the log's index of request ids.
@@ -402,10 +411,23 @@ class Host:
 
     def wake_machine(self) -> None:
         """Schedule `HostedMachine.run_due`. Thread-safe."""
-        if self.machine.is_inline:
-            self.call_soon(self.machine.run_due)
-        else:
+        if not self.machine.is_inline:
             self.applier_wakeup.set()
+        elif not self._is_machine_due:
+            self._is_machine_due = True
+            self.call_soon(self._run_due)
+
+    def _run_due(self) -> None:
+        self._is_machine_due = False
+        self.machine.run_due()
+
+    def _inform_local_calls(self) -> None:
+        """Tell this peer's own calls what it learns only after its start."""
+        local = self.local_updates
+        if local.cluster_id is None and (cluster_id := self.engine.cluster_id) is not None:
+            local.pin_cluster(cluster_id)
+        if local.stale_index is None and (index := self.engine.raft.first_commit_index) is not None:
+            local.allow_stale_queries(index)
 
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
         """Return the snapshot whose compaction was deferred before the restart, if it is usable.
@@ -558,6 +580,7 @@ class Host:
         # most of them only tell the followers the new commit index.
         self.send_committed_replies()
         self._reply(engine.take_replies())
+        self._inform_local_calls()
         if self._apply_committed():
             self._reply(engine.take_replies())
         if raft.synced_index > synced_index:
@@ -598,6 +621,7 @@ class Host:
             extra = {"event": "leader", "leader": leader_id, "term": term, "reason": reason}
             news = "no leader" if leader_id is None else f"{leader_id} is the leader"
             logger.info("%s: %s in term %d: %s", self.id, news, term, reason, extra=extra)
+        self.local_updates.is_follower = raft.role is Role.FOLLOWER
         if changes.leader or changes.configuration or changes.links:
             self.local_updates.on_cluster_change(leader_id, self._link_urls())
         platform.on_changes(changes)
@@ -829,19 +853,27 @@ class Host:
             return False
         job = self.apply_queue.take(self.engine.limits.apply_size_max)
         try:
-            if isinstance(job, EntryBatch):
-                self._apply(job)
-            elif job is not None:
-                job()
             if job is not None:
-                self.apply_queue.finish(self.local_updates.last_applied)
-                if self.machine.ticks_after_apply:
-                    self._platform.wake()
-            has_more = not self.machine.is_exclusive and self.machine.run_due()
-            return has_more or job is not None
+                self._run_job(job)
+            if self.machine.is_exclusive:
+                return job is not None
+            return self.machine.run_due() or self.apply_queue.size > 0
         except Exception as error:
             self.on_applier_error(error)
             return False
+
+    def _run_job(self, job: EntryBatch | Callable[[], object]) -> None:
+        wakes_peer = True
+        if isinstance(job, EntryBatch):
+            self._apply(job)
+            # Nothing in a follower's thread waits for a state machine's entries, unless the queue has filled up.
+            if self.local_updates.is_follower and not self.machine.is_exclusive:
+                wakes_peer = self.apply_queue.size >= _APPLY_QUEUE_SIZE_MAX // 2
+        else:
+            job()
+        self.apply_queue.finish(self.local_updates.last_applied, wakes_peer)
+        if self.machine.ticks_after_apply:
+            self._platform.wake()
 
     def on_applier_error(self, error: BaseException) -> None:
         """Stop the peer after an exception in the applier thread."""

@@ -1,52 +1,46 @@
 """The calls that the application makes through its own peer, and the waits for that peer's state machine.
 
-An update goes to the leader like any client's update, even if this peer is the leader. But its result comes from the
-local state machine. So this works even if the leader is a zmq-raft peer, which returns no results, and the caller's
-next local read includes the update.
+An update goes to the leader like any client's update, even if this peer is the leader, and a client's session retries
+it. But the applier completes it, with the result of the local state machine. So this works even if the leader is a
+zmq-raft peer, which returns no results, and the caller's next local read includes the update.
 
 A query runs on the local state machine. The leader provides only its read index (Raft thesis, §6.4), so that followers
 share the work of reads.
 
-The classes here extend those of the client. There, a *sink* is the object that receives the outcome of a request.
+Each request stays in the session until it ends, so that a timeout, a cancellation or a shutdown removes it at any step.
 """
 
 from __future__ import annotations
 
-import contextlib
-import heapq
-import itertools
-import math
 import os
 import threading
-import time
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, Final
 
 import zmq
 
-from zmqraft.client.arguments import Bytes, deadline_after
-from zmqraft.client.clients import ZmqRaftClient
-from zmqraft.client.io.base import ClusterClientBase, FutureQueue, Futures, QueryQueue
+from zmqraft.client.arguments import Bytes
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.io.io_thread import RequestFuture, check_process, complete
-from zmqraft.client.io.updates import Update
+from zmqraft.client.io.io_thread import IoThread, RequestFuture, check_process, complete
+from zmqraft.client.io.requester import CallQueue, Requester
 from zmqraft.client.io.waiting import run
-from zmqraft.client.session.calls import OutcomesSink
+from zmqraft.client.session.calls import OutcomesSink, query_request
 from zmqraft.client.session.entries_request import ReadIndexRequest
-from zmqraft.client.session.requests import BatchSink, Request, RequestContext, ResultSink
-from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError, NotSupportedError, OutcomeUnknownError, RequestTimeoutError
-from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.request_id import new_request_ids
-from zmqraft.protocol.results import FORGOTTEN, Result, to_outcomes
+from zmqraft.client.session.requests import BatchUpdateRequest, Request, RequestContext, UpdateRequest, assign_ids
+from zmqraft.constants import AWAIT_NOTICE
+from zmqraft.errors import ClosedError, NotSupportedError
+from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.protocol.results import Result, to_outcomes
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.results import ResultCache
 
-_Client = TypeVar("_Client", bound="InternalClientBase")
-_Error = TypeVar("_Error", bound=BaseException)
+#: Stands for `LocalUpdates.stale_index`, for which a query can wait before it is known.
+_STALE_INDEX: Final = -1
+#: The message id of an AwaitNotice. No request has this id, so a refusal of the notice fails none.
+_NOTICE_ID: Final = b"await"
 
 
 def own_machine_error() -> RuntimeError:
@@ -64,268 +58,234 @@ class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     _instance = None
 
 
-class _UnsentRequest(Request):
-    """A request that is never sent, so that it can only time out."""
+class _LocalRequest(Request):
+    """A request that gets an index from the leader, and then waits until this peer has applied that entry."""
 
-    __slots__ = ()
-
-    def prepare(self, session: RequestContext, now: float) -> bool:
-        return False
-
-
-class _LocalResults(Futures):
-    """The sink of a batch of updates. It completes their futures with the results of the local state machine.
-
-    The leader's response provides only the index of the last update. The results follow once that entry is applied.
-    """
-
-    def __init__(self, queue: _LocalQueue, futures: Sequence[Any], request_ids: list[bytes], deadline: float) -> None:
-        super().__init__(futures)
-        self._queue = queue
-        self._request_ids = request_ids
-        self._deadline = deadline
-        for request_id in request_ids:
-            queue.local.expected.setdefault(request_id, FORGOTTEN)
-
-    def __del__(self) -> None:
-        # Clean up in the finalizer, because no other method is called if the updates are cancelled.
-        for request_id in self._request_ids:
-            self._queue.local.expected.pop(request_id, None)
-
-    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
-        """Give each pending update of the batch a sink of its own, which takes over its request id."""
-        pending = super().split(requests)
-        for request in pending:
-            request.sink = _LocalResults(self._queue, [request.sink], [request.id], self._deadline)
-        moved = {request.id for request in pending}
-        self._request_ids = [request_id for request_id in self._request_ids if request_id not in moved]
-        return pending
-
-    def set_result(self, result: Any, /) -> None:
-        last_index = result
-        count = len(self._futures)
-        first_index = last_index - count + 1
-        local = self._queue.local
-        if local.last_applied < last_index:
-            # This method is called again once the entry is applied.
-            self._queue.await_applied(last_index, self, self._deadline)
-        else:
-            results = local.results_of(self._request_ids, first_index)
-            self.deliver(to_outcomes(results, count, first_index))
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        super().set_exception(self._queue.local.explained(exception))
-
-
-class _AwaitApplied(_UnsentRequest):
-    """A placeholder request, by which the session enforces a deadline while this peer applies a committed entry."""
-
-    __slots__ = ("_index",)
-
-    # The result is unknown, and a plain timeout would suggest that nothing was written.
-    timeout_error = OutcomeUnknownError
-
-    def __init__(self, index: int, sink: ResultSink, deadline: float) -> None:
-        super().__init__([b""], sink, deadline)
-        self._index = index
-
-    def timeout_message(self) -> str:
-        return _late_message(self._index)
-
-
-class _LocalQueue(FutureQueue):
-    """Batches the updates whose futures receive the results of this peer's state machine."""
-
-    def __init__(self, driver: Driver, session: ClientSession, local: LocalUpdates) -> None:
-        super().__init__(driver, session)
-        self.local = local
-
-    def _take(self) -> list[Update]:
-        # Assign the request ids now, because a sink needs them to recognize its entries when they are applied.
-        updates = super()._take()
-        pairs = zip(new_request_ids(len(updates)), updates, strict=True)
-        return [(own_id or new_id, data, deadline, future) for new_id, (own_id, data, deadline, future) in pairs]
-
-    def sink_for(self, updates: Sequence[Update]) -> Futures:
-        request_ids, _, deadlines, futures = zip(*updates, strict=True)
-        return _LocalResults(self, futures, [*request_ids], deadlines[-1])
-
-    def await_applied(self, index: int, sink: ResultSink, deadline: float) -> None:
-        """Pass ``index`` to a sink once this peer has applied that entry, or fail the sink at the deadline."""
-        request = _AwaitApplied(index, sink, deadline)
-        self._session.start(request, self._driver.now())
-
-        def finish(_now: float) -> None:
-            if request.live and self.local.last_applied >= index:
-                self._session.finish(request, index)
-
-        # If the peer is closed, its session is closed too, which fails the request.
-        with contextlib.suppress(ClosedError):
-            applied = self.local.wait_applied(index)
-            applied.add_done_callback(lambda _: self._driver.post(finish))
-
-
-class LocalQueries(ReadIndexRequest):
-    """A batch of queries for this peer's state machine. It waits for a read index, for that entry, and for its turn.
-
-    The request stays in the session until the end, so that a timeout, a cancellation or a shutdown ends it at any step.
-    """
-
-    __slots__ = ("_caller_count", "_driver", "_index", "_local", "_session", "queries")
-
-    sink: OutcomesSink
-
-    def __init__(self, queue: _LocalQueryQueue, queries: list[bytes], sink: BatchSink, deadline: float) -> None:
-        super().__init__(sink, deadline)
-        self._driver = queue._driver
-        self._session = queue._session
-        self._local = queue.local
-        #: The queries that have no result yet.
-        self.queries = queries
-        self._caller_count = len(queries)
-        #: The entry that the queries must see, or None until the leader has named it.
-        self._index: int | None = None if queue.needs_leader else 0
+    def __init__(self, client: LocalClient, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._client = client
+        self._local = client.local
+        #: The entry to wait for, or None until the leader has named it.
+        self.index: int | None = None
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        return self._index is None and super().prepare(session, now)
+        return self.index is None and super().prepare(session, now)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        if self._index is None:
+        if self.index is None:
             super().receive(frames, session, now)
 
     def on_index(self, index: int, session: RequestContext) -> None:
-        self._index = index
+        """Stop asking the leader, and wait for the entry at ``index``."""
+        self.index = index
         session.stop_waiting(self)
-        if self._local.last_applied >= index:
-            self._local.queue_queries(self)
-            return
-        # If the peer is closed, its session is closed too, which fails this request.
-        with contextlib.suppress(ClosedError):
-            applied = self._local.wait_applied(index)
-            applied.add_done_callback(lambda _: self._local.queue_queries(self))
+        self._local.when_applied(index, self.on_applied)
+
+    def on_applied(self) -> None:
+        """Continue, now that the entry is applied. This runs in any thread."""
+        raise NotImplementedError
+
+    def on_remove(self, session: RequestContext) -> None:
+        self._local.waiters.pop(self.on_applied, None)
+
+    def request_commit_notice(self, session: RequestContext) -> None:
+        """Ask the leader to tell this peer of the commit at once."""
+        if session.is_zmqraft and self._local.is_follower:
+            session.send(self._local.await_notice, self)
+
+    def timeout_message(self) -> str:
+        if self.index is None:
+            return super().timeout_message()
+        return f"entry {self.index} is committed, but this peer did not apply it in time"
+
+
+class _LocalRead(_LocalRequest, ReadIndexRequest):
+    """See `ZmqRaft.read_index`."""
+
+    def on_index(self, index: int, session: RequestContext) -> None:
+        if index > self._local.last_applied:
+            self.request_commit_notice(session)
+        if self._local.stale_index is None and index != _STALE_INDEX:
+            self._local.allow_stale_queries(index)  # A read index is as good as any other commit index.
+        super().on_index(index, session)
+
+    def on_applied(self) -> None:
+        self._client.driver.post(self._finish)
+
+    def _finish(self, _now: float) -> None:
+        if self.live:
+            self._client.session.finish(self, self._local.last_applied)
+
+
+class LocalQueries(_LocalRead):
+    """A batch of queries for this peer's state machine. It waits for a read index, for that entry, and for its turn."""
+
+    is_batch = True
+    sink: OutcomesSink
+
+    def __init__(self, client: LocalClient, queries: Sequence[bytes], *, stale: bool) -> None:
+        super().__init__(client)
+        #: The queries that have no result yet.
+        self.queries = [*queries]
+        self._is_stale = stale
+
+    def on_start(self, session: RequestContext) -> None:
+        if self._is_stale:
+            self.on_index(_STALE_INDEX, session)
+
+    def on_applied(self) -> None:
+        self._local.queue_queries(self)
 
     def respond(self, results: Sequence[Result]) -> None:
         """Complete the first queries with these results, and queue the others again. Thread-safe."""
-        self._driver.post(partial(self._deliver, results))
+        self._client.driver.post(partial(self._deliver, results))
 
     def _deliver(self, results: Sequence[Result], _now: float) -> None:
         if not self.live:
             return
         outcomes = to_outcomes(results, len(self.queries))
         self.queries = self.queries[len(outcomes) :]
-        if not self.queries:
-            self._session.finish(self, outcomes)
-            return
-        self.sink.deliver(outcomes)
-        self.sink = self.sink.skip(len(outcomes))
-        self._caller_count = len(self.queries)
-        self._local.queue_queries(self)
-
-    def abandon(self, session: RequestContext) -> None:
-        self._caller_count -= 1
-        if not self._caller_count:
-            session.cancel(self)
+        if self.queries:
+            self.sink.deliver(outcomes)
+            self._local.queue_queries(self)
+        else:
+            self._client.session.finish(self, outcomes)
 
     def on_remove(self, session: RequestContext) -> None:
+        super().on_remove(session)
         self._local.discard_queries(self)
 
     def timeout_message(self) -> str:
-        if self._index is None:
-            return super().timeout_message()
-        if self._index > self._local.last_applied:
-            return _late_message(self._index)
-        return "the state machine of this peer did not answer the query in time"
+        if self.index is not None and self._local.has_applied(self.index):
+            return "the state machine of this peer did not answer the query in time"
+        if self._is_stale:
+            return "this peer has not caught up with a leader since its start, so its state may be empty"
+        return super().timeout_message()
 
 
-class _LocalQueryQueue(QueryQueue):
-    """Batches the queries for this peer's state machine. A batch shares one read index, and stale queries need none."""
+class _LocalUpdate(_LocalRequest, UpdateRequest):
+    """An update whose result comes from this peer's state machine.
 
-    def __init__(self, driver: Driver, session: ClientSession, local: LocalUpdates, *, stale: bool) -> None:
-        super().__init__(driver, session)
-        self.local = local
-        self.needs_leader = not stale
-
-    def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
-        _, queries, deadlines, _ = zip(*updates, strict=True)
-        request = LocalQueries(self, [*queries], sink, deadlines[-1])
-        sink.begin(request)
-        self._session.start(request, now)
-        if not self.needs_leader:
-            self.local.queue_queries(request)
-
-
-class InternalClientBase(ClusterClientBase):
-    """A client inside a peer, which learns of leader and membership changes directly from that peer.
-
-    ``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`.
+    Normally, the applier recognizes the entry by its request id. The leader's reply matters only if it cannot: the
+    entry was applied before this call, or has arrived in a snapshot. The result then comes from the `ResultCache`.
     """
 
-    def __init__(
-        self, peers: Iterable[tuple[str, str]], local_urls: Mapping[str, str] | None = None, **options: Any
-    ) -> None:
-        local_urls = dict(local_urls or {})
-        super().__init__(dict(peers) | local_urls, context=PrivateContext.instance(), **options)
-        self._session.local_urls = local_urls
-        self._stale_queries: QueryQueue | None = None
+    def __init__(self, client: LocalClient, *arguments: Any) -> None:
+        super().__init__(client, *arguments)
+        # The results of the first updates. Only the applier adds to them.
+        self._results: list[Result] = []
 
-    def pin_cluster(self, cluster_id: str | None) -> None:
-        """Ignore peers of other clusters. Call this before the first request."""
-        self._session.cluster_id = cluster_id
+    @property
+    def has_results(self) -> bool:
+        """Whether the applier has seen all updates."""
+        return len(self._results) == len(self.request_ids)
 
-    def attach(self, local: LocalUpdates) -> None:
-        """Take all results from this peer's state machine, if it has one. Call this before the first request."""
-        self._applies = _LocalQueue(self._driver, self._session, local)
+    def on_send(self, session: RequestContext) -> None:
+        self._local.pending.setdefault(self.request_ids[0], self)
+        self.request_commit_notice(session)
+
+    def take_over(self, request: _LocalUpdate, session: RequestContext) -> None:
+        self._local.pending.setdefault(self.id, self)
+        if request.index is not None:
+            self.on_index(request.index, session)
+
+    def on_remove(self, session: RequestContext) -> None:
+        super().on_remove(session)
+        first_id = self.request_ids[0]
+        if self._local.pending.get(first_id) is self:
+            del self._local.pending[first_id]
+
+    def collect(self, request_ids: list[bytes], results: Sequence[Result], position: int) -> bool:
+        """Take the results of applied entries from ``position`` on, if they are the next updates. Return whether so."""
+        unseen = self.request_ids[len(self._results) :]
+        found = request_ids[position : position + len(unseen)]
+        # Compare every id, because after a failover or a partial rejection, other entries can lie between the updates.
+        if not found or found != unseen[: len(found)]:
+            return False
+        self._results += results[position : position + len(found)]
+        return True
+
+    def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        session.record_commit(self, index, now)
+        self.on_index(index, session)
+
+    def on_applied(self) -> None:
+        if not self.has_results:
+            self.respond()
+
+    def respond(self) -> None:
+        """Complete the updates, all of which are applied. Thread-safe."""
+        self._client.driver.post(self._finish)
+
+    def _finish(self, now: float) -> None:
+        if not self.live:
+            return
+        session = self._client.session
+        count = len(self.request_ids)
+        results = self._results
+        first_index = 0
+        if not self.has_results:
+            assert self.index is not None
+            first_index = self.index - count + 1
+            results = results + self._local.results.get(first_index + len(results), self.index)
+        outcomes = to_outcomes(results, count, first_index, self.request_ids)
+        # The leader's reply may come too late to show that the leader commits.
+        session.detector.on_commit(self, now)
+        session.finish(self, outcomes if self.is_batch else outcomes[0])
+
+
+class _LocalUpdateBatch(_LocalUpdate, BatchUpdateRequest):
+    """Several updates in one message."""
+
+    def new_single(self, secret: bytes, request_id: bytes, data: bytes) -> UpdateRequest:
+        single = _LocalUpdate(self._client, secret, request_id, data)
+        if self.index is not None:
+            # A committed batch is split only in order to report an error.
+            single.index = self.index - len(self.request_ids) + 1 + self.request_ids.index(request_id)
+        return single
+
+
+class LocalClient:
+    """The queues of a peer's own calls, for one kind of driver. It learns of the leader directly from that peer."""
+
+    def __init__(self, local: LocalUpdates, requester: Requester) -> None:
+        self.local = local
+        self.requester = requester
+        self.session = requester.session
+        self.driver = requester.driver
+        #: The queue for `ZmqRaft.apply`.
+        self.applies = CallQueue(requester, self._new_update)
+        self._stale_queries = CallQueue(requester, partial(self._new_query, stale=True), "query", needs_leader=False)
         if local.has_machine:
-            self._queries = _LocalQueryQueue(self._driver, self._session, local, stale=False)
-            self._stale_queries = _LocalQueryQueue(self._driver, self._session, local, stale=True)
+            self._queries = CallQueue(requester, partial(self._new_query, stale=False), "query")
+        else:
+            self._queries = CallQueue(requester, partial(query_request, self.session.secret), "query")
 
-    def begin_query(self, data: Bytes, timeout: float | None, *, stale: bool) -> Coroutine[Any, Any, Any]:
-        """Return a coroutine that waits for capacity, and returns the future of a query. See `ZmqRaft.query`."""
-        queue = self._stale_queries if stale else self._queries
-        if queue is None:
+    def queries(self, *, stale: bool) -> CallQueue:
+        """Return the queue for `ZmqRaft.query`. Raises NotSupportedError."""
+        if stale and not self.local.has_machine:
             raise NotSupportedError("this peer has no state machine to read; omit stale=True to query the leader")
-        return self._submit(queue, request_id=None, data=data, timeout=timeout)
+        return self._stale_queries if stale else self._queries
 
-    def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known. Thread-safe."""
-        self._driver.post(partial(self._session.follow, leader_id, peers))
+    def read_index(self, timeout: float | None) -> Any:
+        """Return the future of a `ZmqRaft.read_index`."""
+        return self.requester.send(_LocalRead(self), self.requester.deadline(timeout))
 
-    def stop(self) -> None:
-        """Close the client. Thread-safe."""
-        self._close()
+    def _new_update(self, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> Request:
+        request_ids = assign_ids(own_ids)
+        if len(payloads) == 1:
+            return _LocalUpdate(self, self.session.secret, request_ids[0], payloads[0])
+        return _LocalUpdateBatch(self, self.session.secret, request_ids, payloads)
 
-
-class InternalClient(InternalClientBase, ZmqRaftClient):
-    """The blocking kind of `InternalClientBase`."""
-
-    def attach(self, local: LocalUpdates) -> None:
-        super().attach(local)
-        # The state machine must not block at the limit of updates in flight, because it would wait for itself.
-        self._limit.is_exempt = local.in_own_thread
-
-    def run_query(self, data: Bytes, timeout: float | None, *, stale: bool) -> bytes | None:
-        """See `ZmqRaft.query`."""
-        future: Future[bytes | None] = run(self.begin_query(data, timeout, stale=stale))
-        return self._result(future)
-
-    def submit_read_index(self, *, timeout: float | None) -> Future[int]:
-        """Return a future of the result of `read_index`."""
-        return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
-
-    def start_timer(self, deadline: float) -> Future[None]:
-        """Return a future that fails with RequestTimeoutError at a monotonic time, even if the peer's threads hang."""
-        timeout = max(deadline - time.monotonic(), 1e-6)  # It must be positive, even if the deadline has passed.
-        return cast("Future[None]", self._send(_UnsentRequest([b""]), timeout))
-
-    def in_io_thread(self) -> bool:
-        """Return whether the caller runs in the client's thread."""
-        return not self._driver.can_wait()
+    def _new_query(self, _own_ids: Sequence[bytes | None], queries: Sequence[bytes], *, stale: bool) -> Request:
+        return LocalQueries(self, queries, stale=stale)
 
 
 class LocalUpdates:
     """Tracks local updates and reads until they are applied.
 
-    Thread-safe, but only the thread that applies entries may call `on_apply` and `on_restore`.
+    Thread-safe, but only the thread that applies entries may call `on_apply` and `on_restore`. That thread and the
+    drivers share no lock with the callers, whom a signal handler could interrupt in order to make a call of its own.
 
     Args:
         settings: The peer's settings.
@@ -341,14 +301,14 @@ class LocalUpdates:
         settings: Settings,
         last_applied: int,
         results: ResultCache,
-        connect: Callable[[list[tuple[str, str]], type[Any]], Any],
+        connect: Callable[[list[tuple[str, str]], type[Driver]], Requester],
         in_own_thread: Callable[[], bool],
         wake_machine: Callable[[], object] | None,
     ) -> None:
         self._settings = settings
-        self._results = results
+        self.results = results
         self._connect = connect
-        self.in_own_thread = in_own_thread
+        self._in_own_thread = in_own_thread
         self._wake_machine = wake_machine
         self.has_machine = wake_machine is not None
         #: An ordered set of the batches that wait only for their turn.
@@ -356,52 +316,122 @@ class LocalUpdates:
         self._queries_lock = threading.RLock()
         #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
-        #: The results of the pending updates, by request id; FORGOTTEN until an update is applied. They are kept here
-        #: because the `ResultCache` could evict them before the client's thread has read them.
-        self.expected: dict[bytes, Result] = {}
+        #: The entry that must be applied before a stale query runs, or None until it is known.
+        self.stale_index: int | None = None
+        #: The functions to call when an entry is applied, each with the index of that entry.
+        self.waiters: dict[Callable[[], None], int] = {}
+        # The pending futures of `wait_applied`.
+        self._applied_futures: set[Future[int]] = set()
+        #: The updates that were sent, by the first request id of each batch. Only their drivers change this.
+        self.pending: dict[bytes, _LocalUpdate] = {}
+        # The batches of which the applier has seen only the first updates.
+        self._begun: list[_LocalUpdate] = []
+        #: The id of this peer's cluster, or None until it is known.
+        self.cluster_id: str | None = None
+        #: Whether this peer is a member, and follows a leader.
+        self.is_follower = False
+        self.await_notice = [
+            _NOTICE_ID,
+            *Protocols.AWAIT_NOTICE.encode_request(AWAIT_NOTICE, settings.secret, settings.id),
+        ]
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
-        self._clients: dict[type, InternalClientBase] = {}
+        self._clients: dict[type[Driver], LocalClient] = {}
         self._closed = False
         self._reason: BaseException | None = None
         self._process_id = os.getpid()
-        # Reentrant, because a signal handler may close the peer.
+        # Protects _clients, _peer_urls and cluster_id. Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
-        #: A heap of (index, tie breaker, future). Each future completes when its index is applied.
-        self._waiters: list[tuple[int, int, Future[int]]] = []
-        self._sequence = itertools.count()
+
+    # --- calls --------------------------------------------------------------------------------------------------------
 
     def submit(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[bytes | None]:
         """See `ZmqRaft.submit`."""
+        return self._begin(lambda client: run(client.applies.submit(data, request_id, timeout)))
+
+    def submit_query(self, data: Bytes, timeout: float | None, *, stale: bool) -> Future[bytes | None]:
+        """Return a future of the result of `ZmqRaft.query`."""
+        return self._begin(lambda client: run(client.queries(stale=stale).submit(data, None, timeout)))
+
+    def read_index(self, timeout: float | None) -> Future[int]:
+        """See `ZmqRaft.read_index`."""
+        return self._begin(lambda client: client.read_index(timeout))
+
+    def _begin(self, begin: Callable[[LocalClient], RequestFuture[Any]]) -> Future[Any]:
+        """Begin a call with the blocking client, and return its future."""
         try:
-            future = self._open_client().submit(data, request_id=request_id, timeout=timeout)
+            future = begin(self.client(IoThread))
         except ClosedError as error:
             raise self.explained(error) from None
         # Waiting for the result must raise an error in the state machine, where it would hang.
-        cast("RequestFuture[Any]", future).guard = self.check_can_wait
+        future.guard = self.check_can_wait
         return future
 
-    def submit_query(self, data: Bytes, timeout: float | None, *, stale: bool) -> Future[bytes | None]:
-        """Return a future of the result of `query`."""
-        try:
-            future: Future[bytes | None] = run(self._open_client().begin_query(data, timeout, stale=stale))
-        except ClosedError as error:
-            raise self.explained(error) from None
+    def wait_applied(self, index: int) -> Future[int]:
+        """See `ZmqRaft.wait_applied`."""
+        check_process(self._process_id, "peer")
+        future: RequestFuture[int] = RequestFuture()
+        future.guard = self.check_can_wait
+        # Add the future before the check, so that a concurrent `close` either finds it or is noticed.
+        self._applied_futures.add(future)
+
+        def finish() -> None:
+            complete(future, self.last_applied)
+
+        def forget(_: object) -> None:
+            self._applied_futures.discard(future)
+            self.waiters.pop(finish, None)
+
+        future.add_done_callback(forget)
+        if self._closed:
+            future.cancel()
+            raise self._closed_error()
+        self.when_applied(index, finish)
         return future
 
-    def query(self, data: Bytes, timeout: float | None, *, stale: bool) -> bytes | None:
-        """See `ZmqRaft.query`."""
-        try:
-            return self._open_client().run_query(data, timeout, stale=stale)
-        except ClosedError as error:
-            raise self.explained(error) from None
+    def check_can_wait(self) -> None:
+        """Raise RuntimeError in a thread that the state machine or the delivery of its results depends on."""
+        if self._in_own_thread() or self.in_client_thread():
+            raise own_machine_error()
+
+    def in_client_thread(self) -> bool:
+        """Return whether the caller runs in the I/O thread of the blocking client. `close` waits for that thread."""
+        client = self._clients.get(IoThread)
+        return client is not None and not client.driver.can_wait()
+
+    def explained(self, error: ClosedError) -> ClosedError:
+        """Return the error for a call that a closed client has refused. If the peer has stopped, it says why."""
+        return self._closed_error() if self._closed and error.request_id is None else error
+
+    # --- waiting for the state machine --------------------------------------------------------------------------------
+
+    def has_applied(self, index: int) -> bool:
+        """Return whether the entry at ``index`` is applied."""
+        if index == _STALE_INDEX:
+            return self.stale_index is not None and self.stale_index <= self.last_applied
+        return index <= self.last_applied
+
+    def when_applied(self, index: int, callback: Callable[[], None]) -> None:
+        """Call a function once an entry is applied, in any thread. To withdraw it, remove it from `waiters`."""
+        # This adds the waiter first, and then reads the index. The applier sets the index first, and then looks for
+        # waiters. So at least one of them sees the other's change, and whoever removes the waiter calls it.
+        self.waiters[callback] = index
+        if self.has_applied(index) and self.waiters.pop(callback, None) is not None:
+            callback()
+
+    def _wake(self) -> None:
+        for callback, index in self.waiters.copy().items():
+            if self.has_applied(index) and self.waiters.pop(callback, None) is not None:
+                callback()
 
     def queue_queries(self, request: LocalQueries) -> None:
         """Pass queries whose read index is applied to the state machine."""
         assert self._wake_machine is not None
-        if request.live and not self._closed:
-            with self._queries_lock:
-                self.queries[request] = None
-            self._wake_machine()
+        with self._queries_lock:
+            # The session marks a request as finished before it calls `discard_queries`.
+            if not request.live or self._closed:
+                return
+            self.queries[request] = None
+        self._wake_machine()
 
     def discard_queries(self, request: LocalQueries) -> None:
         """Forget queries for which nobody waits anymore."""
@@ -416,63 +446,39 @@ class LocalUpdates:
             request, _ = self.queries.popitem(last=False)
         return request
 
-    def check_can_wait(self) -> None:
-        """Raise RuntimeError in a thread that the state machine or the delivery of its results depends on."""
-        if self.in_own_thread() or self.in_client_thread():
-            raise own_machine_error()
+    # --- events of the peer -------------------------------------------------------------------------------------------
 
-    def new_future(self) -> Future[Any]:
-        """Return a future that raises RuntimeError if the state machine waits for it."""
-        future: RequestFuture[Any] = RequestFuture()
-        future.guard = self.check_can_wait
-        return future
+    def on_apply(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
+        """Record an applied batch and the state machine's results, if any."""
+        finished = []
+        if self.pending or self._begun:
+            # This comes first, so that a thread that sees the new index does not look for these results in the cache.
+            finished = self._collect(batch, results or [None] * len(batch))
+        self.last_applied = batch.last_index
+        if self.waiters:
+            self._wake()
+        # This comes last, so that a caller who has its result also sees the new index and its completed waiters.
+        for request in finished:
+            request.respond()
 
-    def explained(self, error: _Error) -> _Error | ClosedError:
-        """Return a client's error. If the peer has stopped, replace a ClosedError with one that says why."""
-        if self._closed and isinstance(error, ClosedError):
-            return self._closed_error()
-        return error
+    def _collect(self, batch: EntryBatch, results: Sequence[Result]) -> list[_LocalUpdate]:
+        """Give the pending updates in a batch their results, and return the requests that now have all of theirs."""
+        request_ids = [*map(batch.request_id, range(len(batch)))]
+        candidates = [(0, request) for request in self._begun]
+        candidates += [(at, request) for at, request in enumerate(map(self.pending.get, request_ids)) if request]
+        found = [request for position, request in candidates if request.collect(request_ids, results, position)]
+        self._begun = [request for request in found if not request.has_results]
+        return [request for request in found if request.has_results]
 
-    def results_of(self, request_ids: Sequence[bytes], first_index: int) -> list[Result]:
-        """Return the results of consecutive, applied updates."""
-        results = [self.expected.get(request_id, FORGOTTEN) for request_id in request_ids]
-        if FORGOTTEN in results:
-            # The caller has retried updates that were applied before this call, so only the cache has their results.
-            cached = self._results.get(first_index, first_index + len(results) - 1)
-            results = [cached[offset] if each is FORGOTTEN else each for offset, each in enumerate(results)]
-        return results
-
-    def wait_applied(self, index: int) -> Future[int]:
-        """See `ZmqRaft.wait_applied`."""
-        check_process(self._process_id, "peer")
-        future: Future[int] = self.new_future()
-        with self._lock:
-            self._check_open()
-            heapq.heappush(self._waiters, (index, next(self._sequence), future))
+    def on_restore(self, index: int) -> None:
+        """Record that a snapshot has replaced entries that were never applied."""
+        self.last_applied = index
         self._wake()
-        return future
 
-    def read_index(self, timeout: float | None) -> Future[int]:
-        """See `ZmqRaft.read_index`."""
-        future: Future[int] = self.new_future()
-        deadline = _deadline(timeout)
-        try:
-            read_future = self._open_client().submit_read_index(timeout=timeout)
-        except ClosedError as error:
-            raise self.explained(error) from None
-
-        def pass_on_cancellation(done: Future[int]) -> None:
-            if done.cancelled():
-                read_future.cancel()
-
-        future.add_done_callback(pass_on_cancellation)
-        read_future.add_done_callback(lambda done: self._on_read_index(future, deadline, done))
-        return future
-
-    def in_client_thread(self) -> bool:
-        """Return whether the caller runs in the I/O thread of the blocking client. `close` waits for that thread."""
-        client = self._clients.get(InternalClient)
-        return isinstance(client, InternalClient) and client.in_io_thread()
+    def allow_stale_queries(self, index: int) -> None:
+        """Let stale queries run once the entry at ``index`` is applied."""
+        self.stale_index = index
+        self._wake()
 
     def on_cluster_change(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
         """Redirect in-flight and future requests to the leader, if it is known. Called in the peer's thread.
@@ -483,38 +489,52 @@ class LocalUpdates:
             self._peer_urls = dict(peer_urls)
             clients = [*self._clients.values()]
         for client in clients:
-            with contextlib.suppress(ClosedError):
-                client.follow(leader_id, [*peer_urls.items()])
+            client.driver.post(partial(client.session.follow, leader_id, [*peer_urls.items()]))
 
-    def on_apply(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
-        """Record an applied batch and the state machine's results, if any."""
-        # Store the results first, so that a thread that sees the new index also sees them.
-        if self.expected:
-            self._find_results(batch, results)
-        self.last_applied = batch.last_index
-        # `wait_applied` adds its waiter first, and then reads the index. This method sets the index first, and then
-        # looks for waiters. So at least one of them sees the other's change, and no wake-up is lost.
-        if self._waiters:
-            self._wake()
-
-    def on_restore(self, index: int) -> None:
-        """Record that a snapshot has replaced entries that were never applied."""
-        self.last_applied = index
-        if self._waiters:
-            self._wake()
+    def pin_cluster(self, cluster_id: str) -> None:
+        """Make the clients ignore the peers of other clusters. A new peer learns its id only after its start."""
+        with self._lock:
+            self.cluster_id = cluster_id
+            clients = [*self._clients.values()]
+        for client in clients:
+            client.driver.post(partial(client.session.pin_cluster, cluster_id))
 
     def close(self, reason: BaseException | None = None) -> None:
         """Fail all pending futures with ClosedError. ``reason`` is the error that stopped the peer, if any."""
         with self._lock:
-            self._closed = True
             self._reason = reason
+            self._closed = True
             clients = [*self._clients.values()]
-            futures = [future for _, _, future in self._waiters]
-            self._waiters.clear()
         for client in clients:
-            client.stop()
-        for future in futures:
+            self._close_client(client)
+        for future in self._applied_futures.copy():
             complete(future, error=self._closed_error())
+
+    def _close_client(self, client: LocalClient) -> None:
+        error = self._closed_error()
+        if isinstance(client.driver, IoThread):
+            client.requester.close(error)
+        else:
+            # Only its own event loop may close an asyncio client.
+            client.driver.post(lambda _: client.requester.close(error))
+
+    # --- clients ------------------------------------------------------------------------------------------------------
+
+    def client(self, driver_type: type[Driver]) -> LocalClient:
+        """Return the client with this kind of driver, and create it if necessary. Raises ClosedError."""
+        check_process(self._process_id, "peer")
+        if (client := self._clients.get(driver_type)) is not None:
+            return client
+        with self._lock:
+            self._check_open()
+            if driver_type not in self._clients:
+                requester = self._connect(self._known_peers(), driver_type)
+                requester.session.cluster_id = self.cluster_id
+                if driver_type is IoThread:
+                    # The state machine must not block at the limit of updates in flight: it would wait for itself.
+                    requester.limit.is_exempt = self._in_own_thread
+                self._clients[driver_type] = LocalClient(self, requester)
+            return self._clients[driver_type]
 
     def _known_peers(self) -> list[tuple[str, str]]:
         """Return the ``(id, url)`` pairs that a new client should query for the leader, in order."""
@@ -525,21 +545,6 @@ class LocalUpdates:
         ids = sorted(urls, key=lambda peer_id: (peer_id != self._settings.id, peer_id not in members))
         return [(peer_id, urls[peer_id]) for peer_id in ids]
 
-    def client(self, kind: type[_Client]) -> _Client:
-        """Return the client of a kind, and create it if necessary. Raises ClosedError."""
-        check_process(self._process_id, "peer")
-        with self._lock:
-            self._check_open()
-            client = self._clients.get(kind)
-            if client is None:
-                client = self._connect(self._known_peers(), kind)
-                client.attach(self)
-                self._clients[kind] = client
-            return cast("_Client", client)
-
-    def _open_client(self) -> InternalClient:
-        return self.client(InternalClient)
-
     def _check_open(self) -> None:
         if self._closed:
             raise self._closed_error()
@@ -548,68 +553,3 @@ class LocalUpdates:
         if self._reason is None:
             return ClosedError("the peer is closed")
         return ClosedError(f"the peer has failed: {self._reason}")
-
-    # --- in the client's thread -------------------------------------------------------------------------------------
-
-    def _on_read_index(self, future: Future[int], deadline: float, read_future: Future[int]) -> None:
-        try:
-            index = read_future.result()
-            applied = self._wait_applied_until(index, deadline)
-            applied.add_done_callback(partial(_copy_outcome, future, index))
-        except Exception as error:
-            complete(future, error=self._closed_error() if self._closed else error)
-
-    def _wait_applied_until(self, index: int, deadline: float) -> Future[int]:
-        """Like `wait_applied`, but cancel the future at the deadline."""
-        applied = self.wait_applied(index)
-
-        def expire(timer: Future[None]) -> None:
-            if not timer.cancelled() and isinstance(timer.exception(), RequestTimeoutError):
-                applied.cancel()
-
-        if deadline < math.inf and not applied.done():
-            timer = self._open_client().start_timer(deadline)
-            timer.add_done_callback(expire)
-            applied.add_done_callback(lambda _: timer.cancel())
-        return applied
-
-    # --- after entries are applied, in any thread -------------------------------------------------------------------
-
-    def _find_results(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
-        """Store the results of the pending updates that are in a batch."""
-        expected = self.expected
-        for position in range(len(batch)):
-            request_id = batch.request_id(position)
-            if request_id in expected:
-                expected[request_id] = None if results is None else results[position]
-
-    def _wake(self) -> None:
-        """Complete the futures whose index is applied."""
-        due = []
-        with self._lock:
-            while self._waiters:
-                index, _, future = self._waiters[0]
-                if index > self.last_applied:
-                    break
-                heapq.heappop(self._waiters)
-                due.append(future)
-        for future in due:
-            complete(future, self.last_applied)
-
-
-def _late_message(index: int) -> str:
-    return f"entry {index} is committed, but this peer did not apply it in time"
-
-
-def _deadline(timeout: float | None) -> float:
-    return math.inf if timeout is None else deadline_after(timeout, time.monotonic())
-
-
-def _copy_outcome(future: Future[Any], index: int, applied: Future[int]) -> None:
-    """Complete ``future`` with the outcome of ``applied``. A cancellation means that the deadline has passed."""
-    if applied.cancelled():
-        complete(future, error=RequestTimeoutError(_late_message(index)))
-    elif (error := applied.exception()) is not None:
-        complete(future, error=error)
-    else:
-        complete(future, applied.result())

@@ -268,7 +268,10 @@ class CatchUp:
         self._response_count += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
         if tag == _LOG_INFO_TAG:
-            _, _, term, _, _, commit_index, last_index, *_ = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
+            fields = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
+            is_leader, _, term, _, _, commit_index, last_index, *_ = fields
+            if is_leader:
+                self._raft.record_leader_position(term, commit_index, last_index)
             self._source_term = term
             self._target_index = commit_index
             self._source_index = last_index

@@ -1,0 +1,311 @@
+"""The path of a call, from its caller to the session and back. Log clients and a peer's own calls share it.
+
+The batch is the unit of a call. In the caller's thread, a call only takes a seat, creates a future and joins a queue.
+Everything else happens once per batch, in the driver's thread: the request ids, the message, the deadline, and the
+release of the capacity.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from itertools import compress, repeat
+from operator import attrgetter
+from typing import Any, Final
+
+from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_urls
+from zmqraft.client.io.driver import Driver
+from zmqraft.client.io.updates import Batch, RequestFactory, UpdateQueue
+from zmqraft.client.io.waiting import InFlightLimit
+from zmqraft.client.session.requests import Request
+from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import ClosedError, LocalProtocolError
+from zmqraft.protocol.frames import encode_request_id
+
+#: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
+_MEMBERS_INTERVAL_S: Final = 10.0
+#: The maximum total size of the updates in flight, in bytes.
+_IN_FLIGHT_SIZE_MAX: Final = 64 * 1024 * 1024
+#: The bytes that a seat reserves. Every queued call counts as at least this size until its batch is formed.
+_SEAT_SIZE: Final = 1024
+
+#: Replaces the references of a finished call. Its caller may retain the future, which must not keep the client alive.
+_RELEASED: Final[Any] = None
+
+_owner_of: Final = attrgetter("owner")
+
+
+def new_session(urls: Urls, options: ClientOptions, *, follows_leader: bool) -> ClientSession:
+    """Return the session of a client with these options. Raises ConfigurationError if ``urls`` is invalid."""
+    return ClientSession(
+        parse_urls(urls, options),
+        secret=options.secret_bytes,
+        timeout=options.rpc_timeout,
+        idle_timeout_s=options.idle_timeout or math.inf,
+        grace_delay_s=options.election_grace_delay,
+        heartbeat_s=options.heartbeat_interval,
+        members_interval_s=_MEMBERS_INTERVAL_S if follows_leader else math.inf,
+        follows_leader=follows_leader,
+    )
+
+
+class Requester:
+    """A session, its driver, and the limit on updates in flight. ``name`` is what warnings call its owner.
+
+    It is closed when it is garbage-collected. Each pending call refers to it, so no call is cut short by that.
+    """
+
+    def __init__(self, session: ClientSession, driver: Driver, options: ClientOptions, name: str) -> None:
+        self.session = session
+        self.driver = driver
+        self.options = options
+        self.limit = InFlightLimit(driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
+        self.is_closed = False
+        self._name = name
+
+    def deadline(self, timeout: float | None) -> float:
+        """Return the deadline of a request that begins now.
+
+        This also validates ``timeout``, and raises if the caller cannot use the driver, as from another event loop.
+        """
+        self.driver.check()
+        return deadline_after(self.options.timeout if timeout is None else timeout, self.driver.now())
+
+    def checked(self, data: object, item_name: str) -> bytes:
+        """Return the data of an "update" or a "query" as bytes. Raises LocalProtocolError if it is invalid."""
+        if not isinstance(data, (bytes, bytearray, memoryview)):
+            raise LocalProtocolError(f"{item_name} data must be bytes, not {type(data).__name__}")
+        content = bytes(data)
+        if not content and item_name == "update":
+            raise LocalProtocolError("update data must not be empty")
+        if len(content) > self.options.data_size_max:
+            raise LocalProtocolError(
+                f"the {item_name} has {len(content)} bytes, but data_size_max is {self.options.data_size_max}"
+            )
+        return content
+
+    def send(self, request: Request, deadline: float) -> Any:
+        """Send a request that is exempt from the limit, and return a future of its result. Raises ClosedError."""
+        future = self.driver.new_future()
+        request.deadline = deadline
+        request.sink = _Callers(self, request, [future], sizes=None)
+        self.driver.call(partial(self.session.start, request))
+        return future
+
+    def close(self, error: ClosedError | None = None) -> None:
+        """Close the sockets, and fail the pending calls with ``error``. Idempotent."""
+        self.is_closed = True
+        self.limit.close()
+        self.driver.close(error)
+
+    def __del__(self) -> None:
+        if not self.is_closed:
+            self.driver.close_dropped(self._name)
+
+
+class CallQueue(UpdateQueue):
+    """Batches the calls of one kind, and returns a future for each.
+
+    While calls are queued, the queue holds *seats*: capacity that it has reserved for further small calls. Taking a
+    seat and joining the queue are one step each, so they need no lock, and a signal handler can call in between.
+
+    Args:
+        requester: Sends the requests.
+        new_request: Creates the request for a batch.
+        item_name: "update" or "query".
+        needs_leader: If False, the calls are exempt from the in-flight limit, which an outage exhausts.
+    """
+
+    def __init__(
+        self, requester: Requester, new_request: RequestFactory, item_name: str = "update", *, needs_leader: bool = True
+    ) -> None:
+        super().__init__(requester.driver)
+        self._requester = requester
+        self._new_request = new_request
+        self._item_name = item_name
+        self._needs_leader = needs_leader
+        self._seats: deque[None] = deque()
+        self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
+        # The last ``timeout`` argument that was validated, and the seconds that it stands for.
+        self._valid_timeout: tuple[float | None, float] = (None, requester.options.timeout or math.inf)
+
+    async def submit(self, data: Any, request_id: bytes | None, timeout: float | None) -> Any:
+        """Wait for in-flight capacity, queue a call, and return its future. Thread-safe if the driver is.
+
+        Raises:
+            LocalProtocolError: The data or the request id is invalid.
+            RequestTimeoutError: No capacity became available in time.
+            ClosedError: The requester is closed.
+        """  # noqa: DOC201
+        request_id = encode_request_id(request_id) if request_id else None
+        valid_timeout, seconds = self._valid_timeout
+        has_seat = False
+        if self._seats and timeout == valid_timeout and type(data) is bytes and 0 < len(data) <= self._seated_size_max:
+            # Another thread may have taken the last seat. `contextlib.suppress` would double the cost of a call.
+            try:
+                self._seats.pop()
+                has_seat = True
+            except IndexError:
+                pass
+        if has_seat:
+            deadline = self.driver.now() + seconds
+        else:
+            data = self._requester.checked(data, self._item_name)
+            deadline = await self._reserve(len(data), timeout)
+        future = self.driver.new_future()
+        future.owner = self
+        self.put((request_id, data, deadline, future))
+        return future
+
+    async def _reserve(self, size: int, timeout: float | None) -> float:
+        """Reserve capacity for a call without a seat, and seats for the next calls. Return the call's deadline."""
+        limit = self._requester.limit
+        deadline = self._requester.deadline(timeout)
+        self._valid_timeout = (timeout, timeout or self._requester.options.timeout or math.inf)
+        size = max(size, _SEAT_SIZE)
+        if not limit.take(size, force=not self._needs_leader):
+            await limit.acquire(size, deadline)
+        # There are as many new seats as queued calls, so a lone call pays nothing.
+        if self.queued and not self._seats:
+            self._seats.extend([None] * limit.take_free(len(self.queued), _SEAT_SIZE))
+        return deadline
+
+    # --- in the driver's thread -------------------------------------------------------------------------------------
+
+    def send_queued(self, now: float) -> None:
+        super().send_queued(now)
+        if not self._seats:
+            return
+        unused_count = 0
+        with contextlib.suppress(IndexError):  # A caller may take the last seat at any time.
+            while True:
+                self._seats.pop()
+                unused_count += 1
+        self._requester.limit.release(unused_count * _SEAT_SIZE, unused_count)
+
+    def start(self, batch: Batch, now: float) -> None:
+        own_ids, payloads, futures, deadline = batch
+        requester = self._requester
+        sizes = [*map(len, payloads)]
+        reserved_size = sum(map(max, sizes, repeat(_SEAT_SIZE)))
+        # A call that was cancelled while it was queued has no owner.
+        is_wanted = [*map(_owner_of, futures)]
+        if not all(is_wanted):
+            columns: list[Sequence[Any]] = [own_ids, payloads, futures, sizes]
+            own_ids, payloads, futures, sizes = ([*compress(each, is_wanted)] for each in columns)
+        requester.limit.release(reserved_size - sum(sizes), len(is_wanted) - len(futures))
+        if not futures:
+            return
+        request = self._new_request(own_ids, payloads)
+        request.deadline = deadline
+        request.sink = _Callers(requester, request, futures, sizes)
+        requester.session.start(request, now)
+
+
+class RequestFutureBase:
+    """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
+
+    #: The queue until the call has a request, and then the sink of that request. None after a cancellation.
+    owner: CallQueue | _Callers | None = None
+
+    def cancel_request(self) -> None:
+        """Cancel the request, unless it has finished."""
+        if (owner := self.owner) is not None:
+            owner.driver.call_if_open(self._leave_owner)
+
+    def sent_request_id(self) -> bytes | None:
+        """Return the request id of a pending update, or None while it is queued. Thread-safe."""
+        owner = self.owner
+        return owner.request_id_of(self) if isinstance(owner, _Callers) else None
+
+    def _leave_owner(self, _now: float) -> None:
+        owner = self.owner
+        self.owner = None
+        if isinstance(owner, _Callers):
+            owner.drop(self)
+
+
+class _Callers:
+    """The futures that wait for one request, and the sink of that request. Runs in the driver's thread.
+
+    ``sizes`` has the bytes that each call counts against the in-flight limit, or is None if the request is exempt.
+    """
+
+    __slots__ = ("_delivered_count", "_futures", "_request", "_requester", "_sizes", "_waiting_count", "driver")
+
+    def __init__(self, requester: Requester, request: Request, futures: Sequence[Any], sizes: list[int] | None) -> None:
+        self.driver = requester.driver
+        self._requester = requester
+        self._request = request
+        # A future is replaced with None once it has its outcome, or is cancelled.
+        self._futures = [*futures]
+        self._sizes = sizes
+        self._delivered_count = 0
+        self._waiting_count = len(futures)
+        for future in futures:
+            future.owner = self
+
+    def set_result(self, result: Any, /) -> None:
+        self.deliver(result if self._request.is_batch else [result])
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self.deliver([exception] * (len(self._futures) - self._delivered_count))
+
+    def deliver(self, outcomes: Sequence[object], /) -> None:
+        """Complete the next futures, one per outcome."""
+        start = self._delivered_count
+        self._delivered_count += len(outcomes)
+        # The capacity is released first, because a caller may make its next call as soon as it has its outcome.
+        futures = self._release(start, self._delivered_count)
+        for future, outcome in zip(futures, outcomes, strict=True):
+            if future is None:
+                continue
+            if isinstance(outcome, BaseException):
+                future.set_exception(outcome)
+            else:
+                future.set_result(outcome)
+
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
+        assert self._sizes is not None
+        pending = []
+        for position, request in enumerate(requests, len(self._futures) - len(requests)):
+            if (future := self._futures[position]) is not None:
+                request.sink = _Callers(self._requester, request, [future], [self._sizes[position]])
+                pending.append(request)
+        self._futures.clear()
+        self._requester = self._request = _RELEASED
+        return pending
+
+    def request_id_of(self, future: RequestFutureBase) -> bytes | None:
+        """Return the request id of a future's update, or None if it has none or is done. Thread-safe."""
+        request = self._request
+        request_ids = () if request is _RELEASED else request.request_ids
+        return dict(zip(self._futures[:], request_ids, strict=False)).get(future)
+
+    def drop(self, future: RequestFutureBase) -> None:
+        """Handle a cancellation. The request continues until all of its callers have cancelled."""
+        if future not in self._futures:
+            return
+        self._request.has_gaps = True
+        position = self._futures.index(future)
+        self._release(position, position + 1)
+
+    def _release(self, start: int, stop: int) -> list[Any]:
+        """Remove and return a range of the futures, and release the capacity of those that were waiting."""
+        futures = self._futures[start:stop]
+        self._futures[start:stop] = [None] * len(futures)
+        count = len(futures) - futures.count(None)
+        if not count:
+            return futures
+        if self._sizes is not None:
+            self._requester.limit.release(sum(self._sizes[start:stop]), count)
+            self._sizes[start:stop] = [0] * len(futures)
+        self._waiting_count -= count
+        if not self._waiting_count:
+            if self._request.live:  # Its remaining callers have cancelled.
+                self._requester.session.cancel(self._request)
+            self._requester = self._request = _RELEASED
+        return futures
