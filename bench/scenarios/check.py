@@ -31,7 +31,14 @@ from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
 from bench.harness.report import markdown_table, progress
 from bench.harness.workloads import cpu_time_per_call_s, repeat_concurrently
-from bench.scenarios.calls import LIMITS, batches_per_put, calls_per_ttl_overwrite, commands_per_job, count_calls
+from bench.scenarios.calls import (
+    LIMITS,
+    batches_per_put,
+    calls_per_ttl_overwrite,
+    commands_per_job,
+    count_calls,
+    delayed_follower_writes,
+)
 from bench.scenarios.operations import measure_speedups
 from bench.systems.baseline import Baseline
 from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer, ZmqRaft
@@ -68,7 +75,8 @@ def check(directory: Path, refresh: str | None) -> None:
     Measures the CPU time of each pure-Python fallback relative to its compiled module, of the baseline relative to
     zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store. Each ratio must reach 60%
     of its value in bench/ratios.json, in one of four attempts. Also limits the Python calls per operation,
-    which `python -m bench calls` lists, the commands per job, and the applier's batches per put.
+    which `python -m bench calls` lists, the commands per job, the applier's batches per put, and the delayed commit
+    notices of a follower that writes.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -100,6 +108,7 @@ def check_counts(directory: Path) -> list[str]:
         ("executor calls per overwrite with a ttl", 20, calls_per_ttl_overwrite()),
         ("commands per job in a backlog", 1.1, commands_per_job(directory)),
         ("applier's batches per put", 0.4, batches_per_put(directory)),
+        ("fraction of a follower's writes with a delayed commit notice", 0.25, delayed_follower_writes(directory)),
     ]
     for keys in (False, True):
         for operation, roles in count_calls(directory, LIMITS, keys=keys).items():

@@ -206,6 +206,7 @@ def _goals() -> list[Goal]:
     with_keys, without_keys = latency(EncryptedKeyValueServer), latency(client, label="without keys")
     writes, reads = driven(workloads.writes_per_s, "/s"), driven(workloads.reads_per_s, "/s")
     follower_writes = driven(workloads.writes_per_s, "/s", on_follower=True)
+    follower_latency = driven(workloads.write_latency_ms, "ms", on_follower=True)
     batches = driven(workloads.batched_writes_per_s, "/s")
     threads, connections, processes = map(rate, (_threads, _connections, _processes))
     locks, watch = driven(workloads.lock_handoffs_per_s, "/s"), driven(workloads.watch_delay_ms, "ms")
@@ -232,10 +233,13 @@ def _goals() -> list[Goal]:
         Goal("scan", "a command that reads 100,000 mutable table items", cpu_time(transactions.table_scan_ms)),
         Goal("locks", "handoffs among 8 clients", locks(client), locks(Etcd), 1),
         Goal("watch", "from a write to 100 watchers on one client", watch(client), watch(Etcd), 1),
+        like_objects("machine", "one write on the leader", latency, peer),
+        like_objects("machine", "one write on a follower", follower_latency, peer),
+        like_objects("machine", "1,000 in flight on the leader", writes, peer),
+        like_objects("machine", "1,000 in flight on a follower", follower_writes, peer),
         like_objects("cpu", "a state machine's write on the leader", write_cpu, peer),
         like_objects("cpu", "its write from a client", write_cpu, client),
         like_objects("cpu", "its read from a client", read_cpu, client),
-        like_objects("sequential", "its write on the leader", latency, peer),
         like_objects("sequential", "its read on the leader", read_latency, peer),
         like_objects("sequential", "its write from a client", latency, client),
         like_objects("sequential", "its read from a client", read_latency, client),
