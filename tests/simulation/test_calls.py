@@ -266,6 +266,17 @@ def test_first_stale_query_sees_all_earlier_entries(inline: bool, start: str) ->
     cluster.run_until(peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True).done, 0.1)
 
 
+def test_stale_query_needs_no_second_message_from_leader() -> None:
+    cluster = CallCluster(inline=False)
+    peer = cluster.follower
+    cluster.kill(peer.id)
+    cluster.start(peer.id)
+    cluster.run_until(lambda: peer.host.last_applied == len(cluster.invariants.committed))
+    for other in {*cluster.alive} - {peer}:
+        cluster.kill(other.id)
+    cluster.run_until(peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True).done, 3.0)
+
+
 def test_forgotten_swap_has_taken_effect() -> None:
     swap = Operation("c", b"id", ("cas", "k", None, "new"), 1.0, 2.0, is_forgotten=True)
     check_key_values([swap, Operation("c", b"", ("get", "k"), 3.0, 4.0, result="new")])

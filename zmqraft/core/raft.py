@@ -177,6 +177,8 @@ class Raft:
         # Until then: the highest index that the current leader is known to have, and the number of its requests.
         self._leader_last_index = 0
         self._append_count = 0
+        # An established commit index from a request that may be outdated. It serves if the leader sends no other.
+        self._fallback_commit_index: int | None = None
         #: The highest index that is durable on this peer.
         self.synced_index = log.last_index
         self.leader_id: str | None = None
@@ -411,6 +413,8 @@ class Raft:
         self._begin_election(now, {}, reason)
 
     def _begin_election(self, now: float, in_flight: dict[str, float], reason: str) -> None:
+        if self.first_commit_index is None:
+            self.first_commit_index = self._fallback_commit_index
         self.role = Role.CANDIDATE
         self.leader_id = None
         self.leader_change_reason = reason
@@ -742,21 +746,26 @@ class Raft:
         last_index = request.prev_index + len(request.entries)
         self._leader_last_index = max(self._leader_last_index, last_index)
         self._append_count += 1
+        if not self._is_established(request.term, request.commit_index, last_index):
+            return
         may_be_capped = request.commit_index == request.prev_index < last_index
         if self._append_count > (_CAPPED_APPENDS_MAX if may_be_capped else _RETRANSMITTED_APPENDS_MAX):
-            self.record_leader_position(request.term, request.commit_index, last_index)
+            self.first_commit_index = request.commit_index
+        else:
+            self._fallback_commit_index = request.commit_index
 
     def record_leader_position(self, term: int, commit_index: int, last_index: int) -> None:
-        """Set `first_commit_index` from a leader's commit index, given an index up to which that leader has entries.
-
-        A new leader's commit index can be far too low, as after a restart of all peers. It is established once it
-        covers the leader's whole log, or an entry of its term (thesis §6.4).
-        """
-        if self.first_commit_index is not None:
-            return
-        covers_own_term = self.log.term_at(min(commit_index, self.log.last_index)) == term
-        if covers_own_term or commit_index >= max(last_index, self._leader_last_index):
+        """Consider a leader's commit index for `first_commit_index`. That leader has entries up to ``last_index``."""
+        if self.first_commit_index is None and self._is_established(term, commit_index, last_index):
             self.first_commit_index = commit_index
+
+    def _is_established(self, term: int, commit_index: int, last_index: int) -> bool:
+        """Return whether a leader's commit index covers its whole log, or an entry of its term (thesis §6.4).
+
+        Until then, a new leader's commit index can be far too low, as after a restart of all peers.
+        """
+        covers_own_term = self.log.term_at(min(commit_index, self.log.last_index)) == term
+        return covers_own_term or commit_index >= max(last_index, self._leader_last_index)
 
     def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
         """Return whether to accept messages from a leader.

@@ -19,7 +19,7 @@ from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import LocalProtocolError, RequestError
 from zmqraft.protocol import EntryBatch, LogEntry, new_request_id
 from zmqraft.protocol.results import FORGOTTEN
@@ -81,6 +81,17 @@ def test_wait_applied(tmp_path: Path) -> None:
             follower.wait_applied(1)
         with pytest.raises(ClosedError):
             follower.submit(b"1")
+
+
+def test_idle_follower_reports_what_it_has_applied(tmp_path: Path) -> None:
+    with running(tmp_path, 3, Sum) as peers:
+        follower = next(peer for peer in peers if peer.state == "follower")
+        with ZmqRaftPeerClient(follower.url, secret=follower.secret, timeout=WAIT_TIMEOUT_S) as client:
+            for _ in range(5):
+                follower.apply(b"1")
+                index = follower.last_applied
+                wait_for(lambda: follower._host.apply_queue.applied_index >= index, "the applier")  # noqa: B023
+                assert client.request_log_info().last_applied >= index
 
 
 def test_last_applied_is_current_in_callback(tmp_path: Path) -> None:

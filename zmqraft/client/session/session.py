@@ -808,8 +808,8 @@ def _fail_in_doubt(request: Request, error: Exception) -> None:
         own_error.__cause__ = error.__cause__
         own_error.request_id = single.id
         own_error.args = (
-            f"{str(error).removesuffix('.')}. The update with request id {single.id.hex()} may or may not have been "
-            "committed, so with another id, it could be applied twice.",
+            f"{str(error).removesuffix('.')}. An attempt with request id {single.id.hex()} may or may not have been "
+            "committed, so with another id, it could take effect twice.",
         )
         single.sink.set_exception(own_error)
 

@@ -130,6 +130,7 @@ class Engine:
         on_request: Handler for the requests to an exclusive state machine. Passing it marks the state machine as
             exclusive.
         has_state: Whether the peer has a state machine that computes results and answers queries.
+        get_applied_index: Returns the applier thread's progress, which may be ahead of the last `on_apply`.
         limits: Internal limits, which tests lower.
 
     Raises:
@@ -150,6 +151,7 @@ class Engine:
         on_message: MessageHandler | None = None,
         on_request: RequestHandler | None = None,
         has_state: bool = True,
+        get_applied_index: Callable[[], int] = lambda: 0,
         limits: Limits | None = None,
     ) -> None:
         self.settings = settings
@@ -159,6 +161,7 @@ class Engine:
         self._persistence = persistence
         self._on_message = on_message
         self._on_request = on_request
+        self._get_applied_index = get_applied_index
         #: Whether the state machine is the only writer of the log; see `accept_proposals`.
         self.is_exclusive = on_request is not None
         #: Whether the state machine has queued entries or reads since the current iteration began.
@@ -535,6 +538,9 @@ class Engine:
         ``caller`` is the identity of the connection, or None if its key has just been revoked.
         """
         self._is_synced = False
+        if not self.raft.is_leader:
+            # A follower's applier does not wake this thread, but the request may ask for its progress.
+            self.on_apply(self._get_applied_index())
         try:
             self._dispatch(frames, entries, now, caller)
         except RemoteProtocolError as error:

@@ -348,6 +348,7 @@ class Host:
             on_message=self._on_message,
             on_request=self._on_message if machine.is_exclusive else None,
             has_state=machine.has_state,
+            get_applied_index=lambda: self.apply_queue.applied_index,
             limits=limits,
         )
         self.engine = engine
