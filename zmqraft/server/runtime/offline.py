@@ -34,9 +34,9 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.repair import settings_for_log
 from zmqraft.server.engine.restore import check_first_start
 from zmqraft.server.engine.startup import recover_configurations
+from zmqraft.server.host.compaction import NO_SNAPSHOT, configuration_at, rechunk
+from zmqraft.server.host.host import check_data
 from zmqraft.server.runtime.adapter import MachineAdapter
-from zmqraft.server.runtime.compaction import NO_SNAPSHOT, configuration_at, rechunk
-from zmqraft.server.runtime.host import check_data
 from zmqraft.server.runtime.parts import (
     NEW_ADDRESS_ADVICE,
     RESTORING,

@@ -10,7 +10,7 @@ import pytest
 
 from zmqraft.errors import CommandError, RemoteProtocolError
 from zmqraft.protocol.results import FORGOTTEN, decode, encode_results, failure, to_outcomes, unpack_queries
-from zmqraft.server.runtime.results import ResultCache
+from zmqraft.server.host.results import ResultCache
 
 
 def test_checksum_depends_only_on_results() -> None:
