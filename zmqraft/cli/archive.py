@@ -51,7 +51,7 @@ from zmqraft.replicated.store.records import (
     snapshot_header,
 )
 from zmqraft.server.engine.apply_monitor import BEHIND_DELAY
-from zmqraft.server.runtime.offline import SnapshotHead
+from zmqraft.server.offline.restore import SnapshotHead
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.request_index import RequestIndex
 

@@ -1,1 +1,1 @@
-"""The peer runtime, and offline operations on a stopped peer."""
+"""A running peer: its threads, its parts, and the adapter for state machines."""

@@ -25,7 +25,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_r
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import open_raft, recover_configurations
-from zmqraft.server.runtime.offline import Recovery, RecoveryPlan, recover_offline
+from zmqraft.server.offline.recover import Recovery, RecoveryPlan, recover_offline
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, SnapshotWriter, StatePersistence
 from zmqraft.storage.fs.rotation import backup_file
 
