@@ -8,8 +8,8 @@ from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
-from zmqraft.monitor.findings import names
 from zmqraft.protocol import Protocols
+from zmqraft.server.monitor.findings import names
 
 
 @click.command()

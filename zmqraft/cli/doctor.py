@@ -1,4 +1,4 @@
-"""``zmqraft doctor``: diagnose a cluster. The checks are in `zmqraft.monitor.checks`."""
+"""``zmqraft doctor``: diagnose a cluster. The checks are in `zmqraft.server.monitor.checks`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import click
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output
 from zmqraft.errors import ConfigurationError, ZmqRaftError
-from zmqraft.monitor.checks import run_checks
-from zmqraft.monitor.findings import Finding
-from zmqraft.monitor.object_checks import describe_queues
 from zmqraft.protocol.keys import check_private
 from zmqraft.server.config.loading import load_settings
+from zmqraft.server.monitor.checks import run_checks
+from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.object_checks import describe_queues
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 
 #: The exit status if the cluster cannot accept writes.

@@ -15,7 +15,6 @@ import click
 from zmqraft.cli.output import configure_logging
 from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
-from zmqraft.monitor.probe import Cluster, probe_cluster
 from zmqraft.protocol.outgoing import Failure, Problem
 from zmqraft.protocol.request_id import request_id_from_text
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
@@ -29,6 +28,7 @@ from zmqraft.server.config.loading import (
     with_env_defaults,
 )
 from zmqraft.server.config.settings import PeerAddress
+from zmqraft.server.monitor.probe import Cluster, probe_cluster
 from zmqraft.utils.monitor import query_peer
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"

@@ -11,10 +11,10 @@ from zmqraft.cli.output import Output, notice
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.client.io.base import check_member
 from zmqraft.errors import RequestError
-from zmqraft.monitor.checks import damage_finding
-from zmqraft.monitor.findings import Finding
-from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.server.monitor.checks import damage_finding
+from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.probe import Cluster
 
 #: Seconds between two requests for the outcome.
 _POLL_INTERVAL = 0.1

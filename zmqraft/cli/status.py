@@ -9,10 +9,10 @@ import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, format_size, notice
-from zmqraft.monitor.checks import run_checks
-from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.validation import camel_case
+from zmqraft.server.monitor.checks import run_checks
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
 
 # The table does not show these kinds of the doctor's findings, so they are printed after it.

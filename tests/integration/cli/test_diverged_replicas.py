@@ -13,9 +13,9 @@ from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
 from support.local_cluster import wait_for
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftClient
-from zmqraft.monitor.metrics import PeerCollector
 from zmqraft.protocol import LogEntry
 from zmqraft.server import ZmqRaft
+from zmqraft.server.monitor.metrics import PeerCollector
 
 GUIDE = Path(__file__).parents[3] / "docs/troubleshooting.md"
 

@@ -17,12 +17,12 @@ from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, 
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
-from zmqraft.monitor.checks import run_checks
-from zmqraft.monitor.findings import Finding
-from zmqraft.monitor.probe import Cluster
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.node import node
 from zmqraft.replicated.store import timers
+from zmqraft.server.monitor.checks import run_checks
+from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.probe import Cluster
 
 #: Findings that a busy test machine can cause.
 _BUSY = {"slow disk", "disk filling", "many elections"}
@@ -262,7 +262,7 @@ def test_stuck_waiting_and_dead_jobs(hosts: Hosts, monkeypatch: pytest.MonkeyPat
     with peer.lease(ttl=600) as lease:
         peer.apply(jobs.take, lease.id)
         hosts.expect()
-        monkeypatch.setattr("zmqraft.monitor.object_checks._JOB_AGE_MAX_S", 0)
+        monkeypatch.setattr("zmqraft.server.monitor.object_checks._JOB_AGE_MAX_S", 0)
         hosts.expect("long job", "job backlog")
         peer.apply(jobs.done, lease.id, first, PRIVATE)
         peer.apply(jobs.take, lease.id)

@@ -26,10 +26,10 @@ from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.monitor.checks import run_checks
 from zmqraft.server import ZmqRpcSocket
 from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
+from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.transport import binding
 
 pytestmark = [

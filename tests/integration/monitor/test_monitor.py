@@ -27,13 +27,14 @@ from support.local_cluster import admitted, cluster_settings, running_cluster, w
 from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE
-from zmqraft.monitor import PeerCollector, app
-from zmqraft.monitor import source as source_module
-from zmqraft.monitor.server import serving
-from zmqraft.monitor.source import Monitored, PeerHealth, source_of
+from zmqraft.monitor import PeerCollector
 from zmqraft.replicated.node import hosting
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.settings import WebMonitorSettings
+from zmqraft.server.monitor import app
+from zmqraft.server.monitor import source as source_module
+from zmqraft.server.monitor.server import serving
+from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
 
 ROOT = Path(__file__).parents[3]
 
@@ -335,7 +336,7 @@ def test_viewers_are_limited_and_share_one_producer(monkeypatch: pytest.MonkeyPa
 def test_stops_quietly_with_open_event_stream(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmqraft.monitor.server._CLOSE_TIMEOUT", 10)  # for slow machines
+    monkeypatch.setattr("zmqraft.server.monitor.server._CLOSE_TIMEOUT", 10)  # for slow machines
     with contextlib.ExitStack() as viewers, served(None) as url:
         stream = viewers.enter_context(urllib.request.urlopen(f"{url}/monitor", timeout=WAIT_TIMEOUT_S))
         assert stream.readline().startswith(b"retry:")

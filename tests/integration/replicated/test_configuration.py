@@ -118,7 +118,7 @@ def test_standby_worker_of_spare_knows_its_own_member(tmp_path: Path) -> None:
 def test_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, extra: str) -> None:
     config = init(tmp_path)
     monkeypatch.setitem(sys.modules, module, None)
-    monkeypatch.delitem(sys.modules, "zmqraft.monitor.server", raising=False)
+    monkeypatch.delitem(sys.modules, "zmqraft.server.monitor.server", raising=False)
     with pytest.raises(ConfigurationError, match=rf"pip install 'zmqraft\[{extra}\]'"):
         Peer.from_config(config, [], id="a", www="http://127.0.0.1:8050")
 

@@ -13,7 +13,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import key_of_peer, running_cluster, wait_for
 from support.process import run_program, run_python
 from zmqraft import KeyValue, Peer
-from zmqraft.monitor.source import source_of
+from zmqraft.server.monitor.source import source_of
 
 
 @pytest.mark.parametrize("has_keys", [False, True])

@@ -32,11 +32,6 @@ from zmqraft.errors import (
     RequestError,
     SchemaError,
 )
-from zmqraft.monitor.checks import run_checks
-from zmqraft.monitor.dashboard import Dashboard
-from zmqraft.monitor.metrics import PeerCollector
-from zmqraft.monitor.probe import probe_cluster
-from zmqraft.monitor.source import PeerHealth
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.replicated import messages
 from zmqraft.replicated.caller import session as requests
@@ -50,6 +45,11 @@ from zmqraft.replicated.store import entries, formats
 from zmqraft.replicated.store.codec.discovery import stored_name
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Timer
+from zmqraft.server.monitor.checks import run_checks
+from zmqraft.server.monitor.dashboard import Dashboard
+from zmqraft.server.monitor.metrics import PeerCollector
+from zmqraft.server.monitor.probe import probe_cluster
+from zmqraft.server.monitor.source import PeerHealth
 from zmqraft.utils.monitor import clean_status, query_peer
 
 NEWER = formats.FORMAT + 1

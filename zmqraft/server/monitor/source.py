@@ -15,14 +15,54 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from zmqraft.client import ZmqRaftPeerClient
-from zmqraft.errors import ClosedError, RequestTimeoutError, ZmqRaftError
-from zmqraft.monitor.probe import Cluster, probe_cluster
+from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.engine import Engine
 from zmqraft.server.host.local_updates import PrivateContext
-from zmqraft.server.runtime.peer import PeerProperties, ZmqRaft, catch_up_error, threaded_peer
+from zmqraft.server.monitor.probe import Cluster, probe_cluster
 from zmqraft.utils.monitor import STATUS_ERRORS, PeerResponse, query_peer
 
 #: The liveness check fails if the peer's thread has not answered a status request for this many seconds.
 _STALL_TIMEOUT_S: Final = 10.0
+
+NO_LEADER = "no leader is known; a quorum may be unavailable"
+RESTORING = "the restored cluster is waiting for a majority of its peers; see zmqraft doctor"
+
+
+class RunningPeer(Protocol):
+    """The part of `ZmqRaft` that the monitor uses. The members are documented there."""
+
+    settings: Settings
+
+    @property
+    def engine(self) -> Engine: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def error(self) -> BaseException | None: ...
+    def status(self) -> Future[dict[str, Any]]: ...
+    def read_index(self, *, timeout: float | None) -> Future[int]: ...
+
+
+def catch_up_error(peer: RunningPeer, timeout: float) -> str | None:
+    """Return why the peer has not caught up, or None if it may vote and has applied all committed entries."""
+    leader_id = peer.engine.raft.known_leader_id
+    if leader_id is None:
+        return NO_LEADER
+    # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
+    if not peer.engine.raft.is_admitted:
+        return "the peer has started without data, and may not vote yet; see zmqraft doctor"
+    if peer.engine.admission.is_restoring:
+        return RESTORING
+    try:
+        peer.read_index(timeout=timeout).result(timeout)
+    except NotSupportedError:
+        pass  # a zmq-raft leader does not support ReadIndex
+    except (RequestTimeoutError, TimeoutError):
+        return f"the peer has not caught up with the leader, {leader_id}, within {timeout:.2g} s"
+    except ZmqRaftError as error:
+        return str(error)
+    return None
 
 
 class PeerHealth:
@@ -37,7 +77,7 @@ class PeerHealth:
     #: Status timeout, in seconds. Shorter than the default probe and scrape timeouts of Kubernetes and Prometheus.
     timeout = 0.8
 
-    def __init__(self, get_raft: Callable[[], ZmqRaft | None] = lambda: None) -> None:
+    def __init__(self, get_raft: Callable[[], RunningPeer | None] = lambda: None) -> None:
         self._get_raft = get_raft
         self._lock = threading.Lock()
         # The members in the last status received.
@@ -49,13 +89,13 @@ class PeerHealth:
     def peer_id(self) -> str:
         """The peer's ID, or "" while it is starting."""
         raft = self._get_raft()
-        return "" if raft is None else raft.id
+        return "" if raft is None else raft.settings.id
 
     def _client_arguments(self, peer_id: str, url: str) -> tuple[str, dict[str, Any]]:
         """Return the URL and the options of a client for a member, with this peer's credentials."""
         if (raft := self._get_raft()) is None:
             return url, {}
-        options = {"secret": raft.secret, "keys": raft.settings.keys, "context": PrivateContext.instance()}
+        options = {"secret": raft.settings.secret, "keys": raft.settings.keys, "context": PrivateContext.instance()}
         return raft.settings.local_urls.get(peer_id, url), options
 
     def _link_urls(self, members: dict[str, str]) -> dict[str, str]:
@@ -135,25 +175,14 @@ class PeerHealth:
 
 
 class Monitored(Protocol):
-    """A blocking or asyncio ``Peer`` or ``Observer``. This module cannot import them, as they are in a higher layer."""
+    """A blocking or asyncio ``Peer``, ``Observer`` or ``ZmqRaft``, all of which are in higher layers."""
 
     def _monitor_source(self) -> PeerHealth: ...
 
 
-def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
+def source_of(peer: Monitored) -> PeerHealth:
     """Return a new source for any kind of peer."""
-    if not isinstance(peer, PeerProperties):
-        return peer._monitor_source()
-    raft = threaded_peer(peer)
-
-    def get_raft() -> ZmqRaft | None:
-        # A peer that has not been started yet also has the state "closed". Report such a peer as starting, so that
-        # the liveness check passes.
-        if raft.state == "closed" and not raft.wait_closed(timeout=0):
-            return None
-        return raft
-
-    return PeerHealth(get_raft)
+    return peer._monitor_source()
 
 
 def see_log(error: BaseException | None) -> str:

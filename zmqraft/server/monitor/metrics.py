@@ -12,9 +12,8 @@ from prometheus_client.registry import Collector
 
 from zmqraft.constants import VERSION
 from zmqraft.errors import ZmqRaftError
-from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.server.engine.status import ENTRIES, SECONDS
-from zmqraft.server.runtime.peer import PeerProperties
+from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.utils.monitor import STATUS_ERRORS
 
 __all__ = ["PeerCollector"]
@@ -109,7 +108,7 @@ class PeerCollector(Collector):
         peer: A blocking or asyncio ``Peer``, ``Observer`` or ``ZmqRaft``. It need not be running yet.
     """
 
-    def __init__(self, peer: PeerProperties | Monitored | PeerHealth) -> None:
+    def __init__(self, peer: Monitored | PeerHealth) -> None:
         self._source = peer if isinstance(peer, PeerHealth) else source_of(peer)
 
     def describe(self) -> list[Metric]:

@@ -1,6 +1,6 @@
 """The checks that concern replicated objects: replicas, upgrades, commands, timers, quotas and jobs.
 
-`zmqraft.monitor.checks` runs these checks, and its module docstring has the rules that every check follows.
+`zmqraft.server.monitor.checks` runs these checks, and its module docstring has the rules that every check follows.
 
 The checks read only the field ``objects`` of the status that the peers report; see docs/monitoring.md, "Status". This
 module does not import `zmqraft.replicated`, because that import would slow down ``zmqraft status``.
@@ -15,8 +15,8 @@ from datetime import timedelta
 from typing import Any, Final
 
 from zmqraft.constants import NO_SPACE
-from zmqraft.monitor.findings import Finding, names
-from zmqraft.monitor.probe import Cluster
+from zmqraft.server.monitor.findings import Finding, names
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils.monitor import STATUS_ERRORS
 
 #: The cluster time is reported if it differs from the median clock by more than this many seconds.

@@ -1,7 +1,7 @@
 """The cluster probe behind ``zmqraft status``, ``doctor`` and the dashboard.
 
 A probe finds the members and queries each one, including zmq-raft peers. Its result is a `Cluster`, which
-`zmqraft.monitor.checks` interprets.
+`zmqraft.server.monitor.checks` interprets.
 """
 
 from __future__ import annotations

@@ -12,12 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from zmqraft.monitor.checks import run_checks
-from zmqraft.monitor.findings import Finding
-from zmqraft.monitor.object_checks import describe_queues
-from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
+from zmqraft.server.monitor.checks import run_checks
+from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.object_checks import describe_queues
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
 from zmqraft.utils.monitor import STATUS_ERRORS
 

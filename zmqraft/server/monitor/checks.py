@@ -20,14 +20,14 @@ from datetime import timedelta
 from typing import Any, Final
 
 from zmqraft.constants import VERSION
-from zmqraft.monitor import object_checks
-from zmqraft.monitor.findings import Finding, names
-from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.apply_monitor import STALL_DELAY
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.server.engine.status import DIVERGENCE_REMEDY, is_planned
+from zmqraft.server.monitor import object_checks
+from zmqraft.server.monitor.findings import Finding, names
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
 from zmqraft.utils.monitor import REPAIRING, STATUS_ERRORS
 

@@ -1,34 +1,16 @@
-"""Metrics, health checks and a dashboard for a peer.
-
-Mount them with ``app.mount("/raft", monitor(peer))``. Requires ``pip install 'zmqraft[monitor]'``.
-"""
+"""The diagnostics of a cluster, and a peer's web monitor. `zmqraft.monitor` has the public names."""
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zmqraft.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from zmqraft.monitor.app import monitor
-    from zmqraft.monitor.metrics import PeerCollector
-    from zmqraft.monitor.source import PeerHealth
     from zmqraft.server.config.settings import WebMonitorSettings
-
-__all__ = ["PeerCollector", "monitor"]
-
-#: The module that defines each export.
-_MODULES = {"PeerCollector": "zmqraft.monitor.metrics", "monitor": "zmqraft.monitor.app"}
-
-
-def __getattr__(name: str) -> Any:
-    """Import the exports lazily, so that ``zmqraft doctor`` works without the ``monitor`` extra."""
-    if name in _MODULES:
-        return getattr(importlib.import_module(_MODULES[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from zmqraft.server.monitor.source import PeerHealth
 
 
 def web_monitor(
@@ -42,7 +24,7 @@ def web_monitor(
     if not settings.enable:
         return contextlib.nullcontext()
     try:
-        from zmqraft.monitor.server import serving
+        from zmqraft.server.monitor.server import serving
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or run without it"

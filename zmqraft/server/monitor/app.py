@@ -22,11 +22,10 @@ from starlette.types import Receive, Scope, Send
 
 from zmqraft._logging import get_logger
 from zmqraft.errors import RequestError, ZmqRaftError
-from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard
-from zmqraft.monitor.metrics import PeerCollector
-from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.protocol import Protocols
-from zmqraft.server.runtime.peer import PeerProperties
+from zmqraft.server.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard
+from zmqraft.server.monitor.metrics import PeerCollector
+from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
 
 __all__ = ["make_app", "monitor"]
 
@@ -55,7 +54,7 @@ _CONTENT_SECURITY_POLICY: Final = (
 )
 
 
-def monitor(peer: PeerProperties | Monitored) -> Starlette:
+def monitor(peer: Monitored) -> Starlette:
     """Create a read-only ASGI application with the dashboard, metrics and health checks of a peer.
 
     ``/`` is a dashboard of all members, ``/metrics`` is the Prometheus endpoint, and ``/livez`` and ``/readyz`` are the
@@ -101,7 +100,7 @@ def make_app(source: Callable[[], PeerHealth]) -> Starlette:
 
 
 def _dashboard(request: Request) -> Response:
-    page = resources.files("zmqraft.monitor").joinpath("data/page.html").read_bytes()
+    page = resources.files("zmqraft.server.monitor").joinpath("data/page.html").read_bytes()
     return Response(page, media_type="text/html", headers={"Content-Security-Policy": _CONTENT_SECURITY_POLICY})
 
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from zmqraft.client import ClusterInfo, LogInfo
-from zmqraft.monitor import dashboard
-from zmqraft.monitor.dashboard import Dashboard
-from zmqraft.monitor.findings import Finding
-from zmqraft.monitor.probe import Cluster
 from zmqraft.server.engine.status import SECONDS
+from zmqraft.server.monitor import dashboard
+from zmqraft.server.monitor.dashboard import Dashboard
+from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
 
 

@@ -1,0 +1,11 @@
+"""Metrics, health checks and a dashboard for a peer.
+
+Mount them with ``app.mount("/raft", monitor(peer))``. Requires ``pip install 'zmqraft[monitor]'``.
+"""
+
+from __future__ import annotations
+
+from zmqraft.server.monitor.app import monitor
+from zmqraft.server.monitor.metrics import PeerCollector
+
+__all__ = ["PeerCollector", "monitor"]
