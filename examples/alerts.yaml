@@ -66,12 +66,11 @@ groups:
           remedy: Run zmqraft doctor, and follow its advice before you restart or resync any member.
 
       - alert: ZmqraftReplicasDiverged
-        # Without increase(), because the difference remains even if later results are equal.
-        expr: zmqraft_result_mismatches_total > 0
+        expr: zmqraft_diverged_members > 0
         labels: {severity: critical}
         annotations:
           summary: The state machine of peer {{ $labels.peer }} has returned other results than another member's.
-          remedy: Run zmqraft doctor, and follow "Replicas have diverged" in docs/troubleshooting.md before any restart.
+          remedy: Run zmqraft doctor, and follow "Replicas have diverged" in docs/troubleshooting.md.
 
       - alert: ZmqraftReplicaFailed
         expr: increase(zmqraft_replica_failures_total[1h]) > 0 or zmqraft_replica_healthy == 0

@@ -90,6 +90,8 @@ BOOTSTRAP: Final = b"zmqraft.bootstrap"
 FORCE_SNAPSHOT: Final = b"zmqraft.compact"
 #: Extension: an operator makes one member verify its files.
 SCRUB: Final = b"zmqraft.scrub"
+#: Extension: an operator clears a peer's alarm about diverged replicas.
+CLEAR_ALARM: Final = b"zmqraft.clear-alarm"
 #: Extension: an operator asks the leader to transfer leadership.
 REQUEST_TRANSFER: Final = b"zmqraft.resign"
 #: Extension, after CAPABILITIES: a leadership transfer to the named peer. No response.
@@ -148,6 +150,7 @@ EXTENSION_TYPES: Final = OBJECT_TYPES | {
     BOOTSTRAP,
     FORCE_SNAPSHOT,
     SCRUB,
+    CLEAR_ALARM,
     REQUEST_TRANSFER,
     TRANSFER_NOTICE,
     UPDATES,

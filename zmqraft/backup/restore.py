@@ -7,7 +7,7 @@ import secrets
 
 from zmqraft.backup.file import Backup
 from zmqraft.backup.replay import replay, state_before
-from zmqraft.errors import ZmqRaftError
+from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.replicated.leader.sessions import SESSIONS
 from zmqraft.replicated.manifests import MEMBERS
 from zmqraft.replicated.node.restore import RESTORED
@@ -16,6 +16,19 @@ from zmqraft.server.offline.restore import RestoredData
 
 #: The size in bytes of `Store.origin`, the random id that tells apart clusters that were created separately.
 _ORIGIN_SIZE = 8
+
+
+def check_new_secret(backup: Backup, secret: bytes) -> None:
+    """Raise ConfigurationError if members of the old cluster could join the restored one.
+
+    A new cluster id normally keeps them out. But zmq-raft peers know no ids, and the members of a cluster that zmq-raft
+    has founded accept any. The only thing that all of them check is the secret.
+    """  # noqa: DOC501
+    if backup.has_secret(secret):
+        raise ConfigurationError(
+            f"{backup.name} is from a cluster that zmq-raft has founded, or in which it may have run, so only a new "
+            "secret keeps out its old members. Set one in the configuration, also for the clients, and retry"
+        )
 
 
 def restored_data(backup: Backup, before: int | None) -> tuple[RestoredData, str]:

@@ -22,7 +22,7 @@ _STATUS_BROKEN_PIPE = 141
 
 _SECTIONS = {
     "Run a cluster": ("demo", "init", "run", "bootstrap"),
-    "Monitor": ("status", "doctor", "scrub"),
+    "Monitor": ("status", "doctor", "scrub", "alarm"),
     "Read and write": ("state", "history", "kv", "log", "console"),
     "Administer": ("check", "member", "keys", "locks", "jobs", "timers", "snapshot", "backup", "restore", "data"),
 }

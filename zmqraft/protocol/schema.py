@@ -382,6 +382,8 @@ class Protocols:
     )
     #: Extension: make a member verify its files. The client repeats the request, like ForceSnapshot.
     SCRUB: Final = FramesProtocol("Scrub", constants.SCRUB, "attempt:bytes", "is_done:bool reason:string")
+    #: Extension: clears the alarm about diverged replicas. The reason is empty unless that has failed.
+    CLEAR_ALARM: Final = FramesProtocol("ClearAlarm", constants.CLEAR_ALARM, "", "reason:string")
     #: Extension: ask the leader to transfer leadership to ``target_id``, or to any member if it is empty. The response
     #: only says whether the transfer has begun, and after how long the leader gives up.
     REQUEST_TRANSFER: Final = FramesProtocol(

@@ -1,95 +1,132 @@
-"""The alarm and the remedy of docs/troubleshooting.md, "Replicas have diverged", on real peers."""
+"""The alarm and the remedy of docs/troubleshooting.md, "Replicas have diverged", on real processes with keys."""
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
-from zmqraft.api import SnapshotBase, StateMachineBase
-from zmqraft.client import ZmqRaftClient
-from zmqraft.protocol import LogEntry
-from zmqraft.server import ZmqRaft
-from zmqraft.server.monitor.metrics import PeerCollector
+from support.process import ZMQRAFT
+from support.process_cluster import ProcessCluster
+from zmqraft.cli.keys import create_key
 
-GUIDE = Path(__file__).parents[3] / "docs/troubleshooting.md"
-
-
-class Tokens(StateMachineBase):
-    """Appends a token for each update. Until the code is fixed, each peer draws its own."""
-
-    def __init__(self, *, is_fixed: bool) -> None:
-        self._is_fixed = is_fixed
-        self.tokens = b""
-
-    def apply(self, entry: LogEntry) -> bytes:
-        self.tokens += entry.data if self._is_fixed else os.urandom(8)
-        return self.tokens
-
-    def snapshot(self) -> bytes:
-        return self.tokens
-
-    def restore(self, snapshot: SnapshotBase) -> None:
-        self.tokens = b"".join(snapshot.chunks())
+ROOT = Path(__file__).parents[3]
+_GUIDE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+_PROCEDURE = _GUIDE.partition("### Replicas have diverged")[2].partition("\n#")[0]
+TRANSFER, SNAPSHOT, CLEAR, CHECK = re.findall(r"Run `zmqraft (.*?)`", _PROCEDURE)
 
 
-def metric(peer: ZmqRaft, name: str) -> float:
-    return next(family.samples[0].value for family in PeerCollector(peer).collect() if family.name == f"zmqraft_{name}")
+class TotalCluster(ProcessCluster):
+    """The peers "1" to "3", of which "1" is the guide's "a"."""
+
+    command = (*ZMQRAFT, "run", "--state-machine", f"{ROOT}/tests/programs/drifting_total.py:Total")
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, 3, has_keys=True)
+        create_key(self.keys / "admin", "admin")
+
+    def run(self, command: str, *arguments: str | Path) -> subprocess.CompletedProcess[bytes]:
+        words = [{"cluster.yaml": self.config, "a": "1"}.get(word, word) for word in command.split()]
+        return run_command(*words, *arguments)
+
+    def succeed(self, command: str) -> None:
+        """Run a command until it succeeds, because a busy machine can cause an election at any time."""
+        wait_for(lambda: self.run(command).returncode == 0, command)
+
+    def problems(self) -> set[str]:
+        return set(re.findall(r'"problem": ?"(.*?)"', self.run("doctor --json -c cluster.yaml").stdout.decode()))
+
+    def has_alarm(self) -> bool:
+        return "diverged replicas" in self.problems()
+
+    def restart(self, peer_id: str, **environment: str) -> None:
+        self.stop(peer_id)
+        self.start(peer_id, env=environment)
+        self.wait_until_settled()
+
+    def wait_until_settled(self) -> None:
+        # The restarts of this test count as frequent elections.
+        wait_for(lambda: self.problems() <= {"diverged replicas", "frequent elections"}, "nothing but the alarm")
 
 
 @pytest.mark.slow
-def test_alarm_and_remedy(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    urls = {peer_id: free_url() for peer_id in "abc"}
-    config = write_config(tmp_path, [{"id": peer_id, "url": url} for peer_id, url in urls.items()], secret="demo")
-    procedure = GUIDE.read_text(encoding="utf-8").partition("### Replicas have diverged")[2].partition("\n#")[0]
-    transfer, snapshot = (
-        [config if word == "cluster.yaml" else word for word in command.split()]
-        for command in re.findall(r"Run `zmqraft (.*?)`", procedure)
-    )
-    machines: dict[str, Tokens] = {}
-    peers: dict[str, ZmqRaft] = {}
+def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
+    with TotalCluster(tmp_path) as cluster:
+        cluster.start()
+        client = cluster.client()
+        client.apply(b"5")
+        cluster.succeed(CHECK)
+        rejected = cluster.run(CLEAR, "--keys", cluster.keys / "writer")
+        assert (rejected.returncode, b"admin" in rejected.stderr) == (1, True)
 
-    def start(peer_id: str, *, is_fixed: bool) -> None:
-        machines[peer_id] = Tokens(is_fixed=is_fixed)
-        peer = ZmqRaft(peer_id, urls, machines[peer_id], data_dir=tmp_path / "data", secret="demo")
-        peers[peer_id] = stack.enter_context(peer)
+        # A deploy changes only the format of a result.
+        cluster.restart("3", FORMAT="+%d")
+        wait_for(lambda: client.apply(b"1") and cluster.has_alarm(), "the false alarm")
+        for peer_id in "12":
+            cluster.restart(peer_id, FORMAT="+%d")
+        assert cluster.has_alarm()
+        cluster.succeed(CLEAR)
+        cluster.succeed(CHECK)
+        for peer_id in "123":
+            cluster.restart(peer_id, FORMAT="+%d")
+        cluster.succeed(CHECK)
+        assert not cluster.has_alarm()
 
-    def resync(peer_id: str) -> None:
-        # This also undoes an election that a busy machine has caused.
-        wait_for(lambda: run_command(*transfer).returncode == 0, "a to lead")
-        peers[peer_id].close()
-        (tmp_path / "data" / peer_id).rename(tmp_path / f"old-{peer_id}")
-        start(peer_id, is_fixed=True)
-        wait_for(lambda: peers[peer_id].status().result()["admission"] is None, "the admission")
+        # One replica goes wrong, and snapshots hide the entry that has caused it.
+        cluster.succeed(TRANSFER)
+        cluster.succeed("snapshot -c cluster.yaml 3")
+        cluster.restart("3", FORMAT="+%d", DRIFT="1000")
+        wait_for(lambda: client.apply(b"1") and cluster.has_alarm(), "the real alarm")
+        for peer_id in "123":
+            cluster.succeed(f"snapshot -c cluster.yaml {peer_id}")
+        for peer_id in "123":
+            cluster.kill(peer_id)
+            cluster.start(peer_id, env={"FORMAT": "+%d"})
+            cluster.wait_until_settled()
+            assert cluster.has_alarm()
+        _check_backup_warns(cluster, tmp_path / "suspect.backup")
 
-    def compared_count() -> float:
-        return sum(metric(peer, "results_compared") for peer in peers.values())
+        cluster.stop("3")
+        incomplete = cluster.run(CLEAR)
+        assert (incomplete.returncode, b"not cleared on 3" in incomplete.stderr) == (1, True)
+        assert b"was not compared on 3" in cluster.run(CHECK, "--timeout", "2").stderr or cluster.has_alarm()
+        cluster.start("3", env={"FORMAT": "+%d"})
+        wait_for(lambda: b"have diverged" in cluster.run(CHECK).stdout, "the failed check")
+        cluster.succeed(CLEAR)
+        wait_for(lambda: b"have diverged" in cluster.run(CHECK).stdout, "the alarm to return")
+        assert cluster.has_alarm()
 
-    with contextlib.ExitStack() as stack:
-        for peer_id in urls:
-            start(peer_id, is_fixed=False)
-        client = stack.enter_context(ZmqRaftClient(urls, secret="demo", timeout=WAIT_TIMEOUT_S))
-        client.apply(b"first")
-        wait_for(lambda: all(metric(peer, "result_mismatches") for peer in peers.values()), "the alarm")
-        wait_for(lambda: "a: replicas have diverged" in caplog.text, "the log record")
-        assert b"have diverged" in run_command("doctor", "-c", config).stdout
-        right = peers["a"].apply(b"nothing stops") or b""
+        # The remedy.
+        cluster.succeed(TRANSFER)
+        cluster.succeed(SNAPSHOT)
+        for peer_id in "23":
+            cluster.succeed(TRANSFER)
+            cluster.stop(peer_id)
+            cluster.data(peer_id).rename(tmp_path / f"old-{peer_id}")
+            cluster.start(peer_id)
+            cluster.wait_until_settled()
+        cluster.restart("1")
+        cluster.succeed(CLEAR)
+        cluster.succeed(CHECK)
+        assert cluster.run("backup -c cluster.yaml", tmp_path / "good.backup").returncode == 0
 
-        wait_for(lambda: run_command(*transfer).returncode == 0, "a to lead")
-        assert run_command(*snapshot).returncode == 0
-        resync("b")
-        resync("c")
-        peers["a"].close()
-        start("a", is_fixed=True)
 
-        assert client.apply(b"last") == right + b"last"
-        wait_for(lambda: {machine.tokens for machine in machines.values()} == {right + b"last"}, "equal replicas")
-        before = compared_count()
-        wait_for(lambda: client.apply(b".") and compared_count() > before, "a comparison")
-        assert [metric(peer, "result_mismatches") for peer in peers.values()] == [0, 0, 0]
-        assert b"have diverged" not in run_command("doctor", "-c", config).stdout
+def _check_backup_warns(cluster: TotalCluster, file: Path) -> None:
+    def back_up() -> bool:
+        file.unlink(missing_ok=True)
+        cluster.succeed("member transfer -c cluster.yaml 3")
+        result = cluster.run(f"backup -c cluster.yaml --timeout {WAIT_TIMEOUT_S}", file)
+        return result.returncode == 3 and b"diverged replicas" in result.stderr
+
+    wait_for(back_up, "a backup of the wrong replica")
+    copy = file.with_name("copy")
+    assert cluster.run("init", copy, "127.0.0.1:1").returncode == 0
+    for result in (
+        cluster.run("data verify", file),
+        run_command("restore", "--copy", "-c", copy / "cluster.yaml", file, "a"),
+    ):
+        assert (result.returncode, b"diverged replicas" in result.stderr) == (0, True)

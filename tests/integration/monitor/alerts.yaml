@@ -22,7 +22,7 @@ tests:
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
       - {series: 'zmqraft_damaged_files{instance="a:80", peer="a"}', values: "0x30 1x500"}
-      - {series: 'zmqraft_result_mismatches_total{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_diverged_members{instance="a:80", peer="a"}', values: "0x30 1x500"}
       - {series: 'zmqraft_replica_healthy{instance="a:80", peer="a"}', values: "1x30 0x500"}
       # The replica of this peer was repaired at once.
       - {series: 'zmqraft_replica_failures_total{instance="b:80", peer="b"}', values: "0x30 1x500"}

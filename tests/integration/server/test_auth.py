@@ -114,7 +114,14 @@ def test_required_role_per_message_type() -> None:
             b"zmqraft.status",
         },
         KeyRole.WRITER: {b"=", b"zmqraft.updates", b"zmqraft.apply"},
-        KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap", b"zmqraft.compact", b"zmqraft.scrub", b"zmqraft.resign"},
+        KeyRole.ADMIN: {
+            b"&",
+            b"zmqraft.bootstrap",
+            b"zmqraft.compact",
+            b"zmqraft.scrub",
+            b"zmqraft.resign",
+            b"zmqraft.clear-alarm",
+        },
         KeyRole.PEER: {
             b"?",
             b"+",

@@ -40,6 +40,7 @@ REQUESTS = {
     "BOOTSTRAP": (b"zmqraft.bootstrap", b"secret"),
     "FORCE_SNAPSHOT": (b"zmqraft.compact", b"secret", b"token"),
     "SCRUB": (b"zmqraft.scrub", b"secret", b"token"),
+    "CLEAR_ALARM": (b"zmqraft.clear-alarm", b"secret"),
     "REQUEST_TRANSFER": (b"zmqraft.resign", b"secret", "02"),
     "POLL": (b"%", b"secret", "01"),
     "REQUEST_CONFIGURATION": (b"^", b"secret", True),

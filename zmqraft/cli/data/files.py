@@ -12,9 +12,12 @@ from typing import Any
 
 import click
 
+from zmqraft.backup.file import ALARM_WARNING, Backup, is_backup
+from zmqraft.backup.restore import restored_data
 from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, notice, to_json_value
 from zmqraft.errors import RESYNC_REMEDY
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.fs.token_file import corruption_detail
 from zmqraft.storage.recovery.data_files import (
@@ -162,8 +165,11 @@ def _log_record(path: str, files: list[dict[str, Any]]) -> dict[str, Any]:
 def verify(path: str, as_json: bool) -> int:
     """Verify the structure and checksums of all data.
 
-    PATH is a data directory, a log directory, or a single file in them. Also warns if the directory is world-readable.
+    PATH is a backup, a data directory, a log directory, or a single file in them. Also warns if the directory is
+    world-readable.
     """
+    if is_backup(path):
+        return _verify_backup(path, as_json)
     if (holder := _lock_holder(path)) is not None:
         notice(f"{path} is in use by process {holder}; writes in progress may not be verified")
     reports = verify_files(path)
@@ -186,6 +192,20 @@ def verify(path: str, as_json: bool) -> int:
     if os.path.isdir(path) and os.stat(path).st_mode & stat.S_IROTH:
         notice(f"{path} is world-readable; run: chmod go-rwx {path}")
     return 1 if corrupt else 0
+
+
+def _verify_backup(path: str, as_json: bool) -> int:
+    """Read a backup as a restore would, which raises if it is damaged."""
+    with wrap_os_errors(f"read {path}"), open(path, "rb") as file:
+        backup = Backup(file, path)
+        _, summary = restored_data(backup, before=None)
+    if as_json:
+        Output().json({"path": path, "kind": "backup", "state": "ok", "hasAlarm": backup.has_alarm, "findings": []})
+    else:
+        Output().line(f"{path}: ok: backup of {summary}")
+    if backup.has_alarm:
+        notice(ALARM_WARNING)
+    return 0
 
 
 def _report_record(report: FileReport) -> dict[str, Any]:

@@ -364,6 +364,7 @@ class Engine:
             "clusterId": self.cluster_id,
             "admission": None if self.raft.is_admitted else self.admission.status(now),
             "hasObjects": self.is_exclusive,
+            "zmqRaftMembers": self.zmq_raft_members(),
             "restoreWaitsFor": self._restore_wait,
             "rejections": {
                 peer_id: {"reason": reason.value, "by": responder_id}

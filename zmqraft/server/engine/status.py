@@ -24,7 +24,7 @@ ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 #: What the log and `zmqraft doctor` advise for the status field ``diverged``.
 DIVERGENCE_REMEDY: Final = (
     "Unless a release has changed these results on purpose, stop the writes, and follow "
-    'docs/troubleshooting.md, "Replicas have diverged". Restarts alone can clear the alarm and keep the difference'
+    'docs/troubleshooting.md, "Replicas have diverged". The alarm stays until you run zmqraft alarm clear'
 )
 
 #: The prefix of the reason for a leader change that is not a failover; see `planned`.

@@ -124,7 +124,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _links,
         _lost_data,
         _damage,
-        _diverged,
+        diverged_replicas,
         _stalled,
         _missing_state_machines,
         object_checks.replicas,
@@ -389,8 +389,8 @@ def damage_finding(cluster: Cluster, peer_id: str, status: Mapping[str, Any]) ->
     return Finding("damaged files", (peer_id,), f"{peer_id} has damaged files{cluster.quote(details)}.", remedy)
 
 
-def _diverged(cluster: Cluster) -> Iterator[Finding]:
-    """Report each pair of members whose results have differed, as long as one of the two remembers it."""
+def diverged_replicas(cluster: Cluster) -> Iterator[Finding]:
+    """Report each pair of members whose results have differed, until both have cleared their alarms."""
     ranges = defaultdict(list)
     for peer in cluster.zmqraft_peers:
         for other_id, indexes in peer.status["diverged"].items():

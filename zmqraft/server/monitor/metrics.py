@@ -159,6 +159,9 @@ class _Families:
             yield self.gauge("snapshot_bytes", "Size of the snapshot.", snapshot["dataSize"])
         with _if_present:
             yield self.gauge("members", "Number of members in this peer's configuration.", len(status["peers"]))
+        with _if_present:
+            text = "Number of members whose results have differed from this peer's, until the alarm is cleared."
+            yield self.gauge("diverged_members", text, len(status["diverged"]))
         for name, text, key in _COUNTERS:
             with _if_present:
                 yield self._counter(name, text, status[key])

@@ -69,6 +69,7 @@ _ADMIN_TYPES = (
     constants.BOOTSTRAP,
     constants.FORCE_SNAPSHOT,
     constants.SCRUB,
+    constants.CLEAR_ALARM,
     constants.REQUEST_TRANSFER,
 )
 

@@ -1,0 +1,112 @@
+"""``zmqraft alarm``: clear the alarm about diverged replicas, and compare their whole states."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+import click
+
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options
+from zmqraft.cli.output import Output, notice
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.errors import CommandError, RequestError, shown
+from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.server.monitor.checks import diverged_replicas
+from zmqraft.server.monitor.findings import names
+from zmqraft.server.monitor.probe import Cluster
+
+#: Seconds between two looks at the comparison.
+_POLL_INTERVAL = 0.2
+#: Seconds for which ``check`` waits in addition to ``--timeout``, because followers report only once per second.
+_REPORT_DELAY = 3.0
+
+
+@click.group(cls=OrderedGroup)
+def alarm() -> None:
+    """Clear or confirm the alarm about diverged replicas."""
+
+
+@alarm.command()
+@cluster_options
+def clear(address: ClusterAddress) -> int:
+    """Clear the alarm on all members.
+
+    This repairs nothing, so run it after the deploy or the resync has finished, and follow it with 'zmqraft alarm
+    check'. Requires the admin role.
+
+    Exits with 1 if a member still has its alarm, as when it is down. Repeat the command once it is back.
+    """
+    cluster = address.probe()
+    if not cluster.reachable:
+        raise RequestError("no peer responded; see zmqraft doctor")
+    missed = cluster.members.keys() - {peer.id for peer in cluster.up}
+    for member in cluster.up:
+        if member not in cluster.zmqraft_peers:
+            continue  # zmq-raft has no alarm.
+        try:
+            with ZmqRaftPeerClient(member.url, timeout=address.timeout, **address.credentials) as peer:
+                (reason,) = peer.request(Protocols.CLEAR_ALARM)
+        except RequestError as error:
+            reason = str(error)
+        if reason:
+            notice(f"{member.id}: {reason}")
+            missed.add(member.id)
+    if missed:
+        notice(f"the alarm was not cleared on {names(sorted(missed))}; see zmqraft doctor, and repeat this command")
+        return 1
+    notice(f"cleared the alarm on all members. To compare their states, run: zmqraft alarm check {cluster.option} DATA")
+    return 0
+
+
+@alarm.command()
+@click.argument("data")
+@cluster_options
+def check(address: ClusterAddress, data: str) -> int:
+    """Compare the whole states of all members.
+
+    Appends DATA, or standard input for '-', as an update. Your state machine must answer it with a checksum of its
+    state, and change nothing. Requires the writer role.
+
+    Exits with 0 only if every member has returned the same checksum, and none has an alarm.
+    """
+    content = sys.stdin.buffer.read() if data == "-" else os.fsencode(data)
+    request_id = new_request_id()
+    with ZmqRaftClient(address.urls, timeout=address.timeout, **address.credentials) as client:
+        try:
+            checksum = client.apply(content, request_id=request_id)
+        except CommandError as error:
+            raise RequestError(f"nothing was compared, because the state machine rejected the entry: {error}") from None
+        if not checksum:
+            raise RequestError("nothing was compared, because the state machine returned no checksum")
+        # With the same request id, this only looks up the index.
+        index = client.request_update(request_id, content)
+    deadline = time.monotonic() + address.timeout + _REPORT_DELAY
+    output = Output()
+    while True:
+        cluster = address.probe()
+        if findings := [*diverged_replicas(cluster)]:
+            output.line("\n".join(f"{finding.message}\n  {finding.remedy}" for finding in findings))
+            return 1
+        uncompared = _uncompared(cluster, index)
+        if not uncompared:
+            output.line(f"All members have returned {shown(checksum)} for entry {index}.")
+            return 0
+        if time.monotonic() >= deadline:
+            raise RequestError(
+                f"entry {index} was not compared on {names(uncompared)}. Each member must be up, and run zmqraft with "
+                "the state machine; see zmqraft doctor, and repeat this command"
+            )
+        time.sleep(_POLL_INTERVAL)
+
+
+def _uncompared(cluster: Cluster, index: int) -> list[str]:
+    """Return the members that are down, or whose result for an entry is not known to match the leader's."""
+    if cluster.leader is None:
+        return sorted(cluster.members) or ["any member"]
+    leader = cluster.leader.peer
+    ranges = leader.status.get("resultsMatched", {})
+    matched = {peer_id for peer_id, (first, last) in ranges.items() if first <= index <= last}
+    up = {peer.id for peer in cluster.up}
+    return sorted(cluster.members.keys() - (matched & up) - {leader.id})
