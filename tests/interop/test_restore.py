@@ -12,6 +12,7 @@ from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotLeaderError, RequestTimeoutError
+from zmqraft.protocol import Protocols
 
 NEW_SECRET = "after the restore"
 
@@ -75,7 +76,9 @@ def test_zmq_raft_member_requires_a_new_secret_despite_a_cluster_id(tmp_path: Pa
         cluster.wait_caught_up()
         back_up(cluster, tmp_path / "pure.backup")
         cluster.change_kind("3")
-        cluster.wait_caught_up()
+        cluster.elect(cluster.of_kind(PYTHON))
+        client = cluster.client()
+        wait_for(lambda: client.request(Protocols.PEER_STATUS)[0]["zmqRaftMembers"], "the leader to notice")
         back_up(cluster, tmp_path / "mixed.backup")
         cluster.stop()
         cluster.data("1").rename(tmp_path / "moved")

@@ -271,6 +271,9 @@ class OutboundRpcs:
             return
         term, success, conflict_index, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
         reply = AppendReply(self._checked_term(term), success, conflict_index)
+        if peer.ignores_capabilities:
+            # A member may have gone back to zmq-raft. As a follower, it sends no request that would reveal this.
+            self._identities.observe(peer.id, run_id=None, is_response=True)
         peer.close_requests(count, now)
         self._raft.step_append_reply(peer.id, reply, now, count=count)
         if not success or term < self._raft.current_term:

@@ -135,6 +135,11 @@ class RemotePeer:
         return self.append_size_max is not None
 
     @property
+    def ignores_capabilities(self) -> bool:
+        """Whether three Capabilities requests are unanswered, although no other request has timed out meanwhile."""
+        return not self.is_zmqraft and self._capabilities_delay >= 2**3 * _CAPABILITIES_DELAY
+
+    @property
     def has_capacity(self) -> bool:
         """Whether the window allows another request."""
         outstanding = len(self.outstanding)
