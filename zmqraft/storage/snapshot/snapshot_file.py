@@ -75,6 +75,13 @@ def _checksum(header: bytes, data_crc: int) -> int:
     return crc32c(_CRC.pack(data_crc), crc32c(header))
 
 
+def _has_checksum_remains(header: bytes) -> bool:
+    """Return whether a header contains the token and the length of a CRCS segment, with at most one flipped bit."""
+    head = encode_segment(_CRCS, bytes(_CHECKSUM.size))[: -_CHECKSUM.size]
+    flipped = ((int.from_bytes(head) ^ (1 << bit)).to_bytes(len(head)) for bit in range(8 * len(head)))
+    return head in header or any(each in header for each in flipped)
+
+
 class SnapshotFile(SnapshotBase):
     """A complete snapshot on disk. Create it with `open` or `create`.
 
@@ -215,6 +222,9 @@ class SnapshotFile(SnapshotBase):
         segment = self._segments.get(_CRCS)
         if segment is not None and segment.length == _CHECKSUM.size:
             self._verify_checksum(bytearray(header), segment.offset, data_crc)
+        elif _has_checksum_remains(header):
+            # A damaged token or length can hide segments. The rest would pass for a snapshot from zmq-raft.
+            raise corruption_error(self.path, "a damaged token or length in the header hides the checksum", offset=0)
         # Decode the context eagerly, so that corruption is detected on opening.
         context = self._decode_context(header)
         self._requests_expired_until = max(context.requests_expired_until, self.requests_unknown_until)
