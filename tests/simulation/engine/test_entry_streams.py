@@ -374,3 +374,27 @@ def test_streams_whole_log(is_zmqraft: bool, replies_min: int) -> None:
     assert received == leader.entries()
     assert count >= replies_min
     assert len(cluster.client_replies[b"\5"]) == count
+
+
+@pytest.mark.parametrize("when", ["at once", "after a transfer", "after a pause"])
+def test_unencodable_reply_fails_only_its_request(
+    when: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster, (leader, *_) = started()
+    cluster.commit(b"before")
+    clients = leader.running.clients
+    failing = Mock(side_effect=lambda *_, **__: Protocols.REQUEST_ENTRIES.encode_response(2**53, None))
+    monkeypatch.setattr(clients.streams, "_next_entries" if when == "after a pause" else "request", failing)
+    if when == "after a transfer":
+        clients.hold()
+    elif when == "after a pause":
+        clients.streams._resume_at = cluster.now
+    for number in range(3):
+        cluster.request(leader.id, b"%d" % number, encode_position(SECRET, (0, None, None), is_zmqraft=False))
+    cluster.run(0.1)
+    clients.release(cluster.now)
+    assert leader.running.dropped["unencodable reply"] == 3
+    assert caplog.text.count("reply cannot be encoded") == 2
+    assert len(clients.streams) == 0
+    cluster.commit(b"after")
+    assert cluster.leader() is leader

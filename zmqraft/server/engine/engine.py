@@ -45,7 +45,7 @@ from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.apply_monitor import BEHIND_DELAY, ApplyMonitor
 from zmqraft.server.engine.clients._router import split_entries
-from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
+from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN, drop_unencodable
 from zmqraft.server.engine.clients.config_updates import ConfigChange
 from zmqraft.server.engine.clients.requests import ClientRequests, ReadCallback
 from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader
@@ -548,6 +548,9 @@ class Engine:
             self._drop("malformed message", error)
             self.malformed[frames[0]] += 1
             # The message may have raised the term before it was rejected.
+            self._after_step()
+        except LocalProtocolError as error:
+            drop_unencodable(self.settings.id, self.dropped, error)
             self._after_step()
 
     def _dispatch(  # noqa: C901 (one flat list of cases shows which check precedes which handler)

@@ -19,9 +19,9 @@ A peer that has started without data may vote only after its *admission*; see do
 
 from __future__ import annotations
 
-import contextlib
 import hmac
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -31,12 +31,13 @@ from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import PersistenceBase, SnapshotBase
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError, LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import encode_position
 from zmqraft.protocol.packing import unpack
 from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.config.settings import PeerAddress, Settings, with_facts
+from zmqraft.server.engine.clients.backpressure import drop_unencodable
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
 from zmqraft.server.engine.peers.polling import AdmissionRecord
@@ -158,6 +159,7 @@ class Repair:
         for peer in _trusted_peers(settings, state):
             if peer.id != settings.id and peer.id not in self.members:
                 self.urls[peer.id] = peer.url
+        self._dropped: Counter[str] = Counter()
         self._snapshot: SnapshotBase = MemorySnapshot()
         self._first_index = corrupt.first
         if not self.needs_snapshot:
@@ -513,10 +515,14 @@ class Repair:
         if rejection is not None:
             response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self._settings.id)
             return [identity, message_id, *response]
-        with contextlib.suppress(RemoteProtocolError):
-            if response := self._respond(request, wall_seconds):
-                return [identity, message_id, *response]
-        return None
+        try:
+            response = self._respond(request, wall_seconds)
+        except RemoteProtocolError:
+            return None
+        except LocalProtocolError as error:
+            drop_unencodable(self._settings.id, self._dropped, error)
+            return None
+        return [identity, message_id, *response] if response else None
 
     def _respond(self, request: list[bytes], wall_seconds: float) -> list[bytes]:
         """Return the frames of the response, or an empty list to send none.

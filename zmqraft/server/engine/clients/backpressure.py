@@ -10,14 +10,18 @@ which tells when libzmq has released that reply, and thus all earlier replies to
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from zmqraft._logging import get_logger
 from zmqraft.constants import MAX_LOG_ENTRY_DATA_SIZE
+from zmqraft.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from zmq import MessageTracker
+
+logger = get_logger(__name__)
 
 #: Maximum bytes of unread replies per client.
 CLIENT_SIZE_MAX = 16 * 1024 * 1024
@@ -143,3 +147,12 @@ class UnreadReplies:
             _, size = backlog.trackers.popleft()
             backlog.size -= size
             self._sent_size -= size
+
+
+def drop_unencodable(peer_id: str, dropped: Counter[str], error: LocalProtocolError) -> None:
+    """Count and log a request whose reply cannot be encoded. Stopping instead would let a client stop every peer."""
+    dropped["unencodable reply"] += 1
+    count = dropped["unencodable reply"]
+    # Log only at powers of two, because the client can repeat its request.
+    if count.bit_count() == 1:
+        logger.error("%s: dropped a request whose reply cannot be encoded (%d so far)", peer_id, count, exc_info=error)

@@ -21,13 +21,14 @@ from zmqraft.constants import (
     ENTRIES_MORE,
     ENTRIES_NOT_LEADER,
     ENTRIES_SNAPSHOT,
+    INTEGER_MAX,
     REQUEST_ENTRIES_COUNT_MAX,
 )
-from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.errors import CorruptionError, LocalProtocolError, RemoteProtocolError, StorageError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.packing import pack
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.clients.backpressure import UnreadReplies
+from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
 from zmqraft.storage.fs.token_file import corruption_detail
 
 logger = get_logger(__name__)
@@ -135,10 +136,16 @@ class EntryStreams:
         return offset == 0
 
     def _restart_reply(self, offset: int) -> list[bytes]:
-        """Return a chunk that makes its receiver start over, because its total size is that of no earlier chunk."""
+        """Return a chunk that makes its receiver start over, because its total size is that of no earlier chunk.
+
+        Raises:
+            RemoteProtocolError: The offset is too large for any snapshot.
+        """
         snapshot = self._log.snapshot
         # The chunk is never the last one, so no receiver can complete a snapshot with it.
         size = snapshot.size + offset + 2
+        if size > INTEGER_MAX:
+            raise RemoteProtocolError(f"no snapshot has the offset {offset}")
         position = [offset, size, snapshot.term]
         return Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_SNAPSHOT, position, snapshot.index, [b"\0"])
 
@@ -270,6 +277,9 @@ class EntryStreams:
         """
         try:
             yield from self._fill_window(route, stream, now)
+        except LocalProtocolError as error:
+            self._remove(route)
+            drop_unencodable(self._id, self._dropped, error)
         except StorageError as error:
             if not self._is_alone():
                 raise

@@ -24,11 +24,11 @@ from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
 from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.raft import Raft
-from zmqraft.errors import RemoteProtocolError
+from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, Protocols, request_id_seconds
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import Limits, Settings
-from zmqraft.server.engine.clients.backpressure import UnreadReplies
+from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
 from zmqraft.server.engine.clients.log_readers import LogReaders
@@ -575,6 +575,8 @@ class ClientRequests:
                 self.handle(identity, message_id, frames, now)
             except RemoteProtocolError:
                 self._dropped["malformed message"] += 1
+            except LocalProtocolError as error:
+                drop_unencodable(self._settings.id, self._dropped, error)
 
     def reject_updates(self) -> None:
         """Reject all pending updates, even during a `hold`.

@@ -1,0 +1,83 @@
+"""Send well-formed requests with extreme integers to clusters with a past, whose code paths a new one never takes."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from support.fuzzing import fuzz
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled
+from zmqraft.constants import INTEGER_MAX
+from zmqraft.protocol import FramesProtocol, Protocols, encode_uint
+from zmqraft.server.engine.peers.inbound import InboundRpcs
+
+#: Every request but the peer RPCs, with which a holder of the secret can forge a leader.
+_PROTOCOLS = [
+    protocol
+    for protocol in vars(Protocols).values()
+    if isinstance(protocol, FramesProtocol)
+    and protocol.message_type is not None
+    and not InboundRpcs.is_peer_type(protocol.message_type)
+]
+_EXTREMES = (0, 1, 2**31, 2**32, 2**52, INTEGER_MAX - 1, INTEGER_MAX)
+
+
+def old_cluster(past: str) -> tuple[VirtualCluster, list[Peer]]:
+    cluster, peers = settled()
+    index = cluster.commit(b"compacted")
+    cluster.commit(b"retained")
+    cluster.run(1.0)
+    for peer in peers:
+        peer.compact(index)
+        if past == "rewritten":
+            peer.compact(index)
+    if past in ("restored", "restoring"):
+        # As after `zmqraft restore`, one peer starts from a snapshot, and the others copy it.
+        cluster.crash(*(peer.id for peer in peers[1:]))
+        if past == "restoring":
+            peers[0].running.clients.is_restoring = True
+        for peer in peers[1:]:
+            peer.roll_back()
+            peer.start()
+        cluster.run(5.0)
+    return cluster, peers
+
+
+def requests_with(values: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield each request with every combination of ``values`` in its first three fields."""
+    for protocol in _PROTOCOLS:
+        field_count = len(protocol.request_fields) - 2
+        for fields in itertools.product(values, repeat=min(field_count, 3)):
+            yield [protocol.message_type, SECRET, *fields, *[b"\1"] * (field_count - 3)]
+
+
+@pytest.mark.parametrize("past", ["compacted", "rewritten", "restored", "restoring"])
+def test_extreme_integers(past: str, seed: int, fuzz_seconds: float | None) -> None:
+    cluster, peers = old_cluster(past)
+    log = peers[0].log
+    edges = (log.snapshot.index, log.snapshot.size, log.last_index, INTEGER_MAX - log.snapshot.size)
+    integers = [*_EXTREMES, *(edge + step for edge in edges for step in (-2, -1, 0, 1))]
+    values = [b"", b"\xff" * 8, *map(encode_uint, integers)]
+    numbers = itertools.count()
+
+    def check(request: object) -> None:
+        assert isinstance(request, list)
+        for peer in peers:
+            # Each connection is new, so that no limit hides a request.
+            cluster.request(peer.id, b"\1", request, client=b"%d" % next(numbers))
+        cluster.run(0.001)
+        cluster.client_replies.clear()
+        for peer in peers:
+            assert peer.failure is None
+            assert "unencodable reply" not in peer.running.dropped
+
+    def draw(random: Random) -> list[bytes]:
+        protocol = random.choice(_PROTOCOLS)
+        return [protocol.message_type, SECRET, *random.choices(values, k=len(protocol.request_fields) - 2)]
+
+    for request in requests_with([b"", *map(encode_uint, (0, 1, INTEGER_MAX))]):
+        check(request)
+    assert fuzz(seed, fuzz_seconds, draw, check)
