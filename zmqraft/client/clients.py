@@ -339,6 +339,8 @@ class RaftRequests(ZmqProtocolSocket):
             previous_index: The index after which to start. 0 reads from the beginning.
             count: The maximum number of entries, or None for no limit.
             snapshot_offset: The number of snapshot bytes that you already have, to resume an interrupted download.
+                This client cannot verify that they are from the same snapshot. If the leader has changed or
+                ``zmqraft snapshot`` has run since, start over.
             linearizable: Whether to guarantee that the stream includes everything committed before this call, even if
                 the leader has just been deposed. Iteration can then raise the errors of `read_index`.
             timeout: The time limit of the whole stream in seconds. Defaults to the ``timeout`` option of the client.

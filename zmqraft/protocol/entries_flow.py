@@ -94,6 +94,9 @@ class _Snapshot:
     size: int
     offset: int
 
+    def matches(self, chunk: SnapshotChunk) -> bool:
+        return (self.index, self.term, self.size) == (chunk.index, chunk.term, chunk.size)
+
 
 class EntriesFlow:
     """Tracks a stream of up to ``count`` entries after ``previous_index``.
@@ -108,6 +111,8 @@ class EntriesFlow:
         self.count = count
         #: The minimum index that the stream must reach, unless ``count`` ends it first.
         self.least_index = 0
+        #: The id that came with the latest chunk, if any. Chunks with different ids may be from different snapshots.
+        self.snapshot_id: object = None
         # The snapshot that is being received, if any.
         self._snapshot: _Snapshot | None = None
         # The offset at which the caller wants a snapshot to resume. It applies only until the stream has advanced.
@@ -166,6 +171,8 @@ class EntriesFlow:
     def receive_chunk(self, value: object, index: int | None, frames: Sequence[bytes]) -> Received:
         """Handle a response with a snapshot chunk. ``value`` is ``[byte offset, total size, snapshot term]``.
 
+        A zmqraft peer may append an id, because snapshots with the same index, term and size can differ.
+
         Returns:
             The chunk and the next action.
 
@@ -173,13 +180,16 @@ class EntriesFlow:
             OutOfOrderError: There is a gap before the chunk.
             RemoteProtocolError: The response is malformed.
         """
+        snapshot_id = None
+        if isinstance(value, list) and len(value) == 4 and isinstance(value[-1], str):
+            *value, snapshot_id = value
         chunk = _decode_chunk(value, index, frames)
         if chunk.index <= self.previous_index:
             raise OutOfOrderError(f"a snapshot up to entry {chunk.index} arrived after entry {self.previous_index}")
         current = self._snapshot
         if current is None:
             self._check_first_offset(chunk)
-        elif (current.index, current.term, current.size) != (chunk.index, chunk.term, chunk.size):
+        elif snapshot_id != self.snapshot_id or not current.matches(chunk):
             # The peer has switched to another snapshot, which is usable only from its start.
             if chunk.offset > 0:
                 self.restart(same_peer=False)
@@ -188,6 +198,7 @@ class EntriesFlow:
             raise OutOfOrderError(f"gap in the snapshot: expected offset {current.offset}, got {chunk.offset}")
         elif chunk.offset < current.offset:
             return Received(None, repeated=True)
+        self.snapshot_id = snapshot_id
         return self._receive_next_chunk(chunk)
 
     def _receive_no_entries(self, status: int) -> Received:

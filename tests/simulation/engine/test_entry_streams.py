@@ -43,7 +43,7 @@ class Server:
         self.dropped: Counter[str] = Counter()
         self.is_alone = False
         self.streams = EntryStreams(
-            self.log, settings_of("1", "1", **settings), self.unread, self.dropped, lambda: self.is_alone
+            self.log, settings_of("1", "1", **settings), self.unread, self.dropped, lambda: self.is_alone, b"run"
         )
         self.now = 0.0
 

@@ -534,7 +534,7 @@ def rewrite_snapshot(peer: Peer, data: bytes) -> None:
     peer.running.compact(snapshot)
 
 
-@pytest.mark.parametrize("path", ["stream", "repair"])
+@pytest.mark.parametrize("path", ["stream", "shared stream", "shared plain stream", "repair"])
 def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
     """Index, term and size stay the same, so a reader cannot tell that it would mix two snapshots."""
     cluster = with_small_chunks()
@@ -551,9 +551,14 @@ def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
     flow = EntriesFlow(0)
     received = b""
     for number in range(100):
-        # Each request opens a new stream, as after a timeout.
-        route = (b"reader", b"%d" % number)
-        frames, _ = next(clients.streams.request(route, *flow.position, leader.log.last_index, cluster.now))
+        # Each request opens a new stream, as after a timeout. A plain reader keeps its message id.
+        use_packing = path != "shared plain stream"
+        route = (b"reader", b"%d" % number if use_packing else b"same")
+        clients.streams._remove(route)
+        last_index = leader.log.last_index
+        frames, _ = next(
+            clients.streams.request(route, *flow.position, last_index, cluster.now, use_packing=use_packing)
+        )
         _, value, index, rest = Protocols.REQUEST_ENTRIES.decode_response(frames[2:])
         if (chunk := flow.receive_chunk(value, index, rest).item) is not None:
             received = received[: chunk.offset] + chunk.data
@@ -561,6 +566,10 @@ def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
                 break
         if number == 0:
             rewrite_snapshot(leader, data)
+            if path != "stream":
+                # Another download begins on the same connection, like a subscriber's check of the history.
+                other = (b"reader", b"other")
+                next(clients.streams.request(other, 0, 1, None, last_index, cluster.now, use_packing=use_packing))
     assert received == data
 
 

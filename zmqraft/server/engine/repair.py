@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -56,6 +56,8 @@ from zmqraft.storage.snapshot.context import parse_context, validate_incoming
 
 logger = get_logger(__name__)
 
+#: Maximum number of connections that can download this peer's snapshot at a time.
+_DOWNLOADERS_MAX: Final = 64
 #: Seconds between rounds of requests.
 _ROUND_INTERVAL: Final = 0.5
 #: Seconds without a chunk after which another member's snapshot may replace the download.
@@ -160,6 +162,8 @@ class Repair:
             if peer.id != settings.id and peer.id not in self.members:
                 self.urls[peer.id] = peer.url
         self._dropped: Counter[str] = Counter()
+        # The connections that have begun to download this peer's snapshot.
+        self._downloaders: deque[bytes] = deque(maxlen=_DOWNLOADERS_MAX)
         self._snapshot: SnapshotBase = MemorySnapshot()
         self._first_index = corrupt.first
         if not self.needs_snapshot:
@@ -516,7 +520,7 @@ class Repair:
             response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self._settings.id)
             return [identity, message_id, *response]
         try:
-            response = self._respond(request, wall_seconds)
+            response = self._respond(identity, request, wall_seconds)
         except RemoteProtocolError:
             return None
         except LocalProtocolError as error:
@@ -524,7 +528,7 @@ class Repair:
             return None
         return [identity, message_id, *response] if response else None
 
-    def _respond(self, request: list[bytes], wall_seconds: float) -> list[bytes]:
+    def _respond(self, identity: bytes, request: list[bytes], wall_seconds: float) -> list[bytes]:
         """Return the frames of the response, or an empty list to send none.
 
         Requests that need the open log get no response. In particular, a joining peer that polls this peer must not
@@ -537,6 +541,10 @@ class Repair:
             return encode_copy(entries, self._snapshot)
         if message_type == constants.COPY_SNAPSHOT and not self.needs_snapshot:
             _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(request)
+            if offset == 0:
+                self._downloaders.append(identity)
+            elif identity not in self._downloaders:
+                return []  # The download began before this process, maybe with a snapshot that was since rewritten.
             return encode_snapshot_copy(self._snapshot, offset, self._record.removed)
         if message_type == constants.REQUEST_CONFIG:
             peers = [list(peer) for peer in self.members.items()]

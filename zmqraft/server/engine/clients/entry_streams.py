@@ -44,7 +44,7 @@ _PACKED_FACTOR = 4
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
 #: Seconds between attempts to resume streams that are paused by backpressure.
 _RESUME_INTERVAL = 0.01
-#: Maximum number of connections that can resume the download of a rewritten snapshot.
+#: Maximum number of readers that can resume the download of a rewritten snapshot.
 _DOWNLOADERS_MAX = 1024
 #: Minimum seconds between log messages about unreadable data, because readers retry.
 _LOG_INTERVAL = 60.0
@@ -68,6 +68,8 @@ class _ServedStream:
     use_packing: bool
     #: The snapshot that is being sent.
     snapshot: SnapshotBase | None = None
+    #: Tells that snapshot from others with the same index, term and size.
+    snapshot_id: str = ""
     #: The offset of the next snapshot chunk.
     offset: int = 0
     #: The expected acknowledgments, oldest first.
@@ -81,7 +83,10 @@ class _ServedStream:
 
 
 class EntryStreams:
-    """All streams of a leader. Times are in seconds. ``is_alone`` returns whether it is the only member."""
+    """All streams of a leader. Times are in seconds. ``is_alone`` returns whether it is the only member.
+
+    ``run_id`` is the random id of this process.
+    """
 
     def __init__(
         self,
@@ -90,7 +95,9 @@ class EntryStreams:
         unread: UnreadReplies,
         dropped: Counter[str],
         is_alone: Callable[[], bool],
+        run_id: bytes,
     ) -> None:
+        self._run_id = run_id
         self._id = settings.id
         self._is_alone = is_alone
         self._log_at = -math.inf
@@ -111,9 +118,10 @@ class EntryStreams:
         # The streams paused by backpressure or by the per-iteration limit. The dict serves as an ordered set.
         self._paused: dict[Route, None] = {}
         self._resume_at = math.inf
-        # The last index at which a snapshot has replaced another one, and the connections that began a download since.
+        # The last index at which a snapshot has replaced another one, and the readers that began a download since.
         self._rewritten_index: int | None = None
-        self._downloaders: deque[bytes] = deque(maxlen=_DOWNLOADERS_MAX)
+        self._downloaders: deque[bytes | Route] = deque(maxlen=_DOWNLOADERS_MAX)
+        self._rewrite_count = 0
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -122,17 +130,18 @@ class EntryStreams:
         """Handle the replacement of the log's snapshot with another one at the same index."""
         self._rewritten_index = self._log.snapshot.index
         self._downloaders.clear()
+        self._rewrite_count += 1
 
-    def admit_download(self, identity: bytes, offset: int) -> bool:
-        """Return whether a connection may read the snapshot from ``offset``.
+    def admit_download(self, reader: bytes | Route, offset: int) -> bool:
+        """Return whether a connection or a single stream may read the snapshot from ``offset``.
 
         A rewritten snapshot may have other bytes despite the same index, term and size. So a download that began
         earlier must not resume in it.
         """
-        if self._log.snapshot.index != self._rewritten_index or identity in self._downloaders:
+        if self._log.snapshot.index != self._rewritten_index or reader in self._downloaders:
             return True
         if offset == 0:
-            self._downloaders.append(identity)
+            self._downloaders.append(reader)
         return offset == 0
 
     def _restart_reply(self, offset: int) -> list[bytes]:
@@ -184,7 +193,9 @@ class EntryStreams:
                 use_packing=use_packing,
             )
             if previous_index < self._log.snapshot.index:
-                if not self.admit_download(identity, offset or 0):
+                # One connection can carry an old and a new download. Only a client that gets the snapshot's id can
+                # tell them apart, so any other must begin each stream at offset 0.
+                if not self.admit_download(identity if use_packing else route, offset or 0):
                     yield [*route, *self._restart_reply(offset or 0)], None
                     return
                 self._start_snapshot(stream, offset or 0)
@@ -266,6 +277,7 @@ class EntryStreams:
 
     def _start_snapshot(self, stream: _ServedStream, offset: int) -> None:
         stream.snapshot = self._log.snapshot
+        stream.snapshot_id = f"{self._run_id.hex()}-{self._rewrite_count}"
         # The snapshot may be newer than the request.
         stream.end_index = max(stream.end_index, stream.snapshot.index)
         stream.offset = min(offset, stream.snapshot.size)
@@ -345,9 +357,10 @@ class EntryStreams:
             stream.previous_index = snapshot.index
         else:
             stream.unacknowledged.append((stream.previous_index, stream.offset))
-        return Protocols.REQUEST_ENTRIES.encode_response(
-            ENTRIES_SNAPSHOT, [offset, snapshot.size, snapshot.term], snapshot.index, [chunk]
-        )
+        position: list[int | str] = [offset, snapshot.size, snapshot.term]
+        if stream.use_packing:
+            position.append(stream.snapshot_id)
+        return Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_SNAPSHOT, position, snapshot.index, [chunk])
 
     def _next_entries(self, stream: _ServedStream) -> Reply:
         encode = Protocols.REQUEST_ENTRIES.encode_response

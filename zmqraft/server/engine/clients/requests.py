@@ -132,7 +132,9 @@ class ClientRequests:
         self.last_applied = last_applied
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
-        self.streams = EntryStreams(log, settings, self.unread, dropped, lambda: len(raft.configuration.urls) == 1)
+        self.streams = EntryStreams(
+            log, settings, self.unread, dropped, lambda: len(raft.configuration.urls) == 1, identities.run_id
+        )
         self.log_readers = LogReaders(raft, log, limits.catch_up_margin)
         self._waiting = WaitingUpdates()
         # Retries of applied updates that need their results, as (identity, message id, index, result count).

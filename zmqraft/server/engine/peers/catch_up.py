@@ -80,6 +80,8 @@ class CatchUp:
         self._install = install
         self._incoming = incoming
         self._flow = EntriesFlow(0)
+        # The `EntriesFlow.snapshot_id` of the chunks written so far, which outlast their flow.
+        self._snapshot_id: object = None
         # The position of the source in the list of peers, which are tried in turn. The first attempt advances it to 0.
         self._rotation = -1
         self._source_id = ""
@@ -408,6 +410,9 @@ class CatchUp:
             configuration=(peers_index, peers) if is_known else None,
             requests=requests,
         )
+        if self._flow.snapshot_id != self._snapshot_id:
+            self._incoming.abort()
+            self._snapshot_id = self._flow.snapshot_id
         result = self._incoming.receive(part, int(wall_seconds))
         if isinstance(result, SnapshotBase):
             self._snapshot_progress = None
