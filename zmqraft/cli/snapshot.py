@@ -8,9 +8,9 @@ import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import notice
-from zmqraft.client import ZmqRaftPeerClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.client.io.base import check_member
-from zmqraft.errors import NotSupportedError, RequestError
+from zmqraft.errors import NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols, new_request_id
 
 #: Seconds between two requests for the outcome.
@@ -19,16 +19,21 @@ _POLL_INTERVAL = 0.1
 
 @click.command()
 @click.argument("member_id")
-@click.option("--allow-lag", is_flag=True, help="Do not wait for the member to catch up. Unsafe before a rollback.")
+@click.option(
+    "--allow-lag",
+    is_flag=True,
+    help="Do not wait for a leader, or for the member to catch up. Unsafe before a rollback.",
+)
 @cluster_options
 def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
     """Force a snapshot on one running member.
 
-    First waits until the member has applied all entries that any responding peer knows to be committed.
+    First waits until the member has applied all entries that were committed before this command.
     The member saves its loaded state, and discards its log up to the last applied entry, including retained history.
     Its previous snapshot is replaced even if no entry was applied since. Waits until the snapshot is on disk.
 
-    Needs no leader. Requires the admin role, and fails if any member might be running zmq-raft.
+    Needs a leader, unless --allow-lag is given. Requires the admin role. Fails if any member might be running
+    zmq-raft, or if the state machine lacks snapshot() or restore().
     """
     cluster = address.probe()
     if cluster.reachable:
@@ -38,10 +43,10 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
         raise RequestError(f"{member_id} does not respond; see zmqraft doctor")
     if member not in cluster.zmqraft_peers:
         raise NotSupportedError(f"nothing was changed: {member_id} runs zmq-raft; upgrade all members to zmqraft first")
+    commit_index = 0 if allow_lag else _read_commit_index(address)
     attempt = new_request_id()
     with ZmqRaftPeerClient(member.url, timeout=address.timeout, **address.credentials) as peer:
         if not allow_lag:
-            commit_index = max(each.log.commit_index for each in cluster.up if each.log is not None)
             _wait_until_applied(peer, member_id, commit_index, address.timeout)
         while True:
             index, reason = peer.request(Protocols.FORCE_SNAPSHOT, attempt)
@@ -50,7 +55,25 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
             if index is not None:
                 break
             time.sleep(_POLL_INTERVAL)
+    if index < commit_index:
+        # The member has restarted since the wait, and has taken the snapshot while it replayed its log.
+        raise RequestError(
+            f"the snapshot of {member_id} ends at entry {index}, but {commit_index} is committed; check why "
+            f"{member_id} has restarted, and run this command again"
+        )
     notice(f"{member_id} has replaced its log up to entry {index} with a snapshot")
+
+
+def _read_commit_index(address: ClusterAddress) -> int:
+    """Return a commit index that a quorum has confirmed. That of a restarted or isolated peer may be too low."""
+    with ZmqRaftClient(address.urls, **address.credentials) as client:
+        try:
+            return client.read_index(timeout=address.timeout)
+        except RequestTimeoutError:
+            raise RequestError(
+                "nothing was changed: no leader has confirmed which entries are committed; see zmqraft doctor, or "
+                "pass --allow-lag unless you are preparing a rollback"
+            ) from None
 
 
 def _wait_until_applied(peer: ZmqRaftPeerClient, member_id: str, commit_index: int, timeout: float) -> None:

@@ -17,6 +17,7 @@ from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli import main
 from zmqraft.protocol import LogEntry, new_request_id
 from zmqraft.server import Settings, ZmqRaft, build_peer
+from zmqraft.server.host.compaction import Compactor
 
 
 class Text(StateMachineBase):
@@ -76,6 +77,45 @@ def test_waits_for_a_lagging_member(tmp_path: Path, capsys: pytest.CaptureFixtur
             assert lagging.engine.log.snapshot.index >= index
 
 
+def test_fails_if_the_member_restarts_and_lags_again(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start(cluster_settings(tmp_path, 1)[0]) as peer:
+        peer.apply(b"a")
+        # The response of a member that has restarted, and has replayed only its first entry.
+        monkeypatch.setattr(Compactor, "poll_forced", lambda *_: (1, ""))
+        assert force(peer.url, "1") == 1
+        assert "ends at entry 1, but 2 is committed" in capsys.readouterr().err
+        assert force(peer.url, "1", "--allow-lag") == 0
+
+
+def test_needs_a_quorum_to_know_what_is_committed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    first, second, third = map(admitted, cluster_settings(tmp_path, 3))
+    with start(second) as other, start(third):
+        with start(first) as peer:
+            peer.apply(b"a")
+            wait_for(lambda: force(peer.url, "1") == 0, "a snapshot")
+        other.apply(b"missed")
+    with start(first) as peer:
+        assert force(peer.url, "1", "--timeout", "1") == 1
+        assert "no leader has confirmed" in capsys.readouterr().err
+
+
+def test_refuses_a_state_machine_without_restore(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    class WithoutRestore(StateMachineBase):
+        def apply(self, entry: LogEntry) -> None:
+            pass
+
+        def snapshot(self) -> bytes:
+            return b"state"
+
+    with build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: WithoutRestore()) as peer:
+        peer.apply(b"a")
+        assert force(peer.url, "1") == 1
+        assert "restore()" in capsys.readouterr().err
+        assert peer.engine.log.first_index == 1
+
+
 def test_replaces_damaged_snapshot_at_unchanged_index(tmp_path: Path) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
     request_id = new_request_id()
@@ -102,7 +142,7 @@ def test_ends_the_wait_of_a_member_with_a_damaged_snapshot(tmp_path: Path, caplo
         stack.callback(stopped.set)
         starting = pool.submit(build_peer, third, state_machine=lambda _: Text(), stopped=stopped.is_set)
         wait_for(lambda: "run zmqraft snapshot" in caplog.text, "the advice")
-        assert force(peer.url, "1", "--timeout", "2") == 0
+        assert force(peer.url, "1", "--timeout", "2", "--allow-lag") == 0
         with starting.result(WAIT_TIMEOUT_S) as repaired:
             assert repaired.apply(b"b") == b"ab"
 

@@ -234,7 +234,8 @@ class Repair:
         if self.needs_snapshot:
             return (
                 f"{text}: waiting for a member that has one ({', '.join(reasons)}). Start the members that are down, "
-                f"and run zmqraft snapshot MEMBER_ID for one whose snapshot is too old. Failing that: {RESYNC_REMEDY}"
+                "and run zmqraft snapshot --allow-lag MEMBER_ID for one whose snapshot is too old. Failing that: "
+                f"{RESYNC_REMEDY}"
             )
         return f"{text}: waiting for an intact copy or a leader ({', '.join(reasons)})"
 

@@ -259,6 +259,10 @@ class Compactor:
         return future.result(), ""
 
     def _refusal_to_force(self) -> str | None:
+        if not self._machine.has_snapshots:
+            return (
+                "its state machine does not implement snapshot() and restore(); it needs both to start from a snapshot"
+            )
         if not self._engine.raft.is_admitted or self._engine.last_applied == 0:
             return "it has not caught up with its cluster yet; see zmqraft doctor"
         if legacy_members := self._engine.zmq_raft_members():
