@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from functools import partial
 from random import Random
 
 import pytest
 
 from support.fuzzing import fuzz
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
+from zmqraft.api import SnapshotContext
 from zmqraft.constants import INTEGER_MAX
-from zmqraft.protocol import FramesProtocol, Protocols, encode_uint
+from zmqraft.protocol import EntryType, FramesProtocol, LogEntry, Protocols, encode_json, encode_uint, new_request_id
 from zmqraft.server.engine.peers.inbound import InboundRpcs
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 
 #: Every request but the peer RPCs, with which a holder of the secret can forge a leader.
 _PROTOCOLS = [
@@ -25,25 +28,43 @@ _PROTOCOLS = [
 _EXTREMES = (0, 1, 2**31, 2**32, 2**52, INTEGER_MAX - 1, INTEGER_MAX)
 
 
-def old_cluster(past: str) -> tuple[VirtualCluster, list[Peer]]:
+def compacted_cluster(snapshot_count: int) -> tuple[VirtualCluster, list[Peer]]:
     cluster, peers = settled()
     index = cluster.commit(b"compacted")
     cluster.commit(b"retained")
     cluster.run(1.0)
-    for peer in peers:
+    for peer in peers * snapshot_count:
         peer.compact(index)
-        if past == "rewritten":
-            peer.compact(index)
-    if past in ("restored", "restoring"):
-        # As after `zmqraft restore`, one peer starts from a snapshot, and the others copy it.
-        cluster.crash(*(peer.id for peer in peers[1:]))
-        if past == "restoring":
-            peers[0].running.clients.is_restoring = True
-        for peer in peers[1:]:
-            peer.roll_back()
-            peer.start()
-        cluster.run(5.0)
     return cluster, peers
+
+
+def restored_cluster(running_count: int) -> tuple[VirtualCluster, list[Peer]]:
+    """Give the first peer the data that ``zmqraft restore`` writes. It serves requests once the others have joined."""
+    cluster = VirtualCluster(3, is_bootstrapped=False)
+    peers = list(cluster.peers.values())[:running_count]
+    first = peers[0]
+    term = 2**40
+    members = [[first.id, url_of(first.id)]]
+    snapshot = first.log.begin_receive(1000, 5, len(b"state"), SnapshotContext(members, is_zmqraft=True))
+    snapshot.write(b"state")
+    first.log.install(snapshot.finish())
+    first.put_log([LogEntry(1001, term, EntryType.CONFIG, new_request_id(cluster.wall), encode_json(members))], term)
+    record = AdmissionRecord(incarnation="restored", cluster_id=cluster.cluster_id, restore="waiting")
+    first.persistence.update_admission(record.encode())
+    for peer in peers:
+        peer.start()
+    cluster.run(10.0)
+    assert first.role == "leader"
+    assert first.running.clients.is_restoring == (running_count == 1)
+    return cluster, peers
+
+
+_CLUSTERS = {
+    "compacted": partial(compacted_cluster, snapshot_count=1),
+    "rewritten": partial(compacted_cluster, snapshot_count=2),
+    "restoring": partial(restored_cluster, running_count=1),
+    "restored": partial(restored_cluster, running_count=3),
+}
 
 
 def requests_with(values: list[bytes]) -> Iterator[list[bytes]]:
@@ -54,9 +75,9 @@ def requests_with(values: list[bytes]) -> Iterator[list[bytes]]:
             yield [protocol.message_type, SECRET, *fields, *[b"\1"] * (field_count - 3)]
 
 
-@pytest.mark.parametrize("past", ["compacted", "rewritten", "restored", "restoring"])
+@pytest.mark.parametrize("past", _CLUSTERS)
 def test_extreme_integers(past: str, seed: int, fuzz_seconds: float | None) -> None:
-    cluster, peers = old_cluster(past)
+    cluster, peers = _CLUSTERS[past]()
     log = peers[0].log
     edges = (log.snapshot.index, log.snapshot.size, log.last_index, INTEGER_MAX - log.snapshot.size)
     integers = [*_EXTREMES, *(edge + step for edge in edges for step in (-2, -1, 0, 1))]

@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import msgpack
 import pytest
@@ -18,7 +19,7 @@ from support.logs import entries
 from support.zmq_raft_files import file, make_log, patch
 from zmqraft.api import SnapshotContext
 from zmqraft.cli.keys import create_key
-from zmqraft.constants import COPY_ENTRIES, PEER_STATUS
+from zmqraft.constants import COPY_ENTRIES, COPY_SNAPSHOT, PEER_STATUS
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
@@ -142,3 +143,17 @@ def test_persistence_reveals_lost_custom_log(tmp_path: Path) -> None:
     state.update_cluster_id("0123456789abcdef")
     with pytest.raises(ConfigurationError, match="the log of peer '1' is empty, although it has had entries"):
         build_peer(settings_of(tmp_path, "123"), persistence=lambda _: state, log=lambda _: MemoryLog())
+
+
+def test_repairing_donor_resumes_only_its_own_downloads(tmp_path: Path) -> None:
+    """A download from before the restart may have begun in a snapshot that was since rewritten."""
+    settings = corrupt_peer(tmp_path, "123", "123")
+    with pytest.raises(CorruptionError) as damage:
+        open_log(settings)
+    with (
+        contextlib.closing(RaftPersistence.open(tmp_path / "raft.pers", peer_id="1", cluster=b"")) as state,
+        contextlib.closing(repair.Repair(settings, state, damage.value, Random(0))) as donor,
+    ):
+        for offset, is_served in [(64, False), (0, True), (64, True)]:
+            request = Protocols.COPY_SNAPSHOT.encode_request(COPY_SNAPSHOT, settings.secret, offset)
+            assert (donor.receive([b"reader", b"1", *request], 0.0) is not None) == is_served
