@@ -260,6 +260,14 @@ def test_refuses_unknown_host_names(bind: str, metrics_status: int) -> None:
             assert get(url + path, Host="pod.svc:8050") == get(url + path)
 
 
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this kernel has no IPv6")
+def test_ipv6_wildcard_accepts_ipv4() -> None:
+    settings = WebMonitorSettings(host="localhost", port=free_ports(1)[0])
+    with serving(replace(settings, bind=replace(settings.bind, host="::")), PeerHealth):
+        for host in ("127.0.0.1", "[::1]"):
+            assert get(f"http://{host}:{settings.port}/")[0] == 200, host
+
+
 def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
     purses, peers = [Purse(), Purse()], {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     with (
