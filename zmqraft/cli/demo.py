@@ -36,6 +36,7 @@ from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.server.monitor import web_monitor
 from zmqraft.server.monitor.source import source_of
 from zmqraft.storage import FileLog
+from zmqraft.storage.fs.failure import wrap_os_errors
 
 _IDS = ("a", "b", "c")
 _HOST = "127.0.0.1"
@@ -110,7 +111,8 @@ def _run_file_demo(file: Path | None, keep: bool, as_json: bool) -> None:
 
 @contextlib.contextmanager
 def _directory(keep: bool) -> Iterator[Path]:
-    directory = Path(tempfile.mkdtemp(prefix="zmqraft-demo-"))
+    with wrap_os_errors("create a temporary directory (set TMPDIR to a writable directory)"):
+        directory = Path(tempfile.mkdtemp(prefix="zmqraft-demo-"))
     try:
         yield directory
     finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import os
@@ -10,6 +11,7 @@ import sys
 import urllib.request
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
@@ -108,6 +110,13 @@ def test_rejects_short_file(tmp_path: Path, content: bytes) -> None:
 def test_missing_default_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.cli.demo.DEFAULT_FILE", tmp_path / "missing.py")
     assert_fails_in_one_line(run_command("demo"), "missing.py does not exist", "zmqraft demo FILE")
+
+
+def test_read_only_root_names_the_remedy() -> None:
+    with mock.patch("zmqraft.cli.demo.tempfile") as temporary:
+        temporary.mkdtemp.side_effect = FileNotFoundError(errno.ENOENT, "No usable temporary directory found")
+        result = run_command("demo")
+    assert_fails_in_one_line(result, "set TMPDIR to a writable directory")
 
 
 def test_plain_progress_has_ten_steps(capsys: pytest.CaptureFixture[str]) -> None:
