@@ -6,6 +6,8 @@ x-peer: &peer
   # Only their owner can read the keys, and group 0 can write to the volume.
   user: "${KEYS_UID:?set it to the owner of cluster/keys, with export KEYS_UID=$$(id -u)}:0"
   read_only: true
+  # Commands such as `zmqraft state` download the cluster's history to a temporary file.
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   restart: unless-stopped
   stop_grace_period: 30s

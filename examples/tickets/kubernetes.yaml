@@ -110,12 +110,16 @@ spec:
             - {name: config, mountPath: /etc/zmqraft, readOnly: true}
             - {name: keys, mountPath: /etc/zmqraft/keys, readOnly: true}
             - {name: data, mountPath: /var/lib/tickets}
+            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: tickets-config}
         - name: keys
           # 288 is 0440 in octal. A peer refuses a key that everyone can read, which is the default.
           secret: {secretName: tickets-keys, defaultMode: 288}
+        - name: tmp
+          # Commands such as `zmqraft state` download the cluster's history to a temporary file.
+          emptyDir: {}
   volumeClaimTemplates:
     - metadata:
         name: data

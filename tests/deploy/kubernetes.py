@@ -270,6 +270,9 @@ class Kubernetes:
                 each.chmod(each.stat().st_mode | (0o2770 if each.is_dir() else 0o660))
             return path
         (volume,) = (volume for volume in spec["volumes"] if volume["name"] == name)
+        if "emptyDir" in volume:
+            path.chmod(0o777)
+            return path
         source = volume.get("secret") or volume["configMap"]
         (path / "..data").mkdir(exist_ok=True)
         for file, content in self._files[source.get("secretName") or source["name"]].items():

@@ -23,6 +23,7 @@ def test_compose_file() -> None:
     output = run_checked("docker-compose", "config", cwd=EXAMPLE, env={"KEYS_UID": "1000"})
     for name, service in yaml.safe_load(output)["services"].items():
         assert service["environment"]["ZMQRAFT_ID"] == name
+        assert service["tmpfs"] == ["/tmp"]
         assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
 
 

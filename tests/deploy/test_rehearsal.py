@@ -72,6 +72,13 @@ def rehearsal(tmp_path: Path) -> Iterator[Rehearsal]:
         (tmp_path / f"{number:02}-{pod.name}.log").write_text("\n".join(pod.process.log))
 
 
+def test_commands_work_on_read_only_root(rehearsal: Rehearsal) -> None:
+    rehearsal.follow("First start")
+    rehearsal.check("first start", 3)
+    for command in ("state", "history", "jobs", "timers"):
+        rehearsal.cluster.kubectl(f"exec tickets-0 -- zmqraft {command}")
+
+
 def test_stateful_set_keeps_every_acknowledged_sale(rehearsal: Rehearsal) -> None:
     cluster = rehearsal.cluster
     print(f"\nThe logs of the pods will be in {cluster.directory}")
