@@ -117,6 +117,10 @@ def execute(connection: sqlite3.Connection, sql: str, parameters: list[object]) 
     return result
 
 
+def quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
 def refuse(*_: object) -> None:
     raise NotImplementedError
 
@@ -130,6 +134,8 @@ class Database(StateMachineBase):
         self.writer = self.connect()
         self.writer.execute("PRAGMA journal_mode = WAL")  # so that a snapshot does not block updates
         self.writer.execute("PRAGMA journal_size_limit = 16000000")  # frees the space that a restore has used
+        # A large statement needs temporary files, and /tmp may be read-only. This applies to the whole process.
+        self.writer.execute(f"PRAGMA temp_store_directory = {quote(str(self.scratch.resolve()))}")
         self.writer.execute("CREATE TABLE IF NOT EXISTS raft_progress AS SELECT 0 AS last_applied")
         for name in NONDETERMINISTIC:  # replacing them also covers triggers and column defaults
             self.writer.create_function(name, -1, refuse)

@@ -178,6 +178,23 @@ def test_full_disk_is_not_a_result(database: Any) -> None:
     assert apply(database, *updates) == [b"[[2]]", b"[[3]]"]
 
 
+@linux_only("/proc")
+def test_temporary_files_are_in_the_data_directory(database: Any, tmp_path: Path) -> None:
+    """On a read-only root, no other directory is writable."""
+
+    def deleted_files() -> set[Path]:
+        targets = (link.resolve() for link in Path("/proc/self/fd").iterdir())
+        return {target for target in targets if target.name.endswith(" (deleted)")}
+
+    apply(database, statement("CREATE TABLE large AS SELECT zeroblob(1000000) AS data"))
+    before = deleted_files()
+    opened: set[Path] = set()
+    # SQLite deletes a temporary file as soon as it has opened it, and closes it at the commit.
+    database.writer.set_trace_callback(lambda _: opened.update(deleted_files() - before))
+    assert apply(database, statement("UPDATE large SET data = hex(data)")) == [b"[]"]
+    assert {file.parent for file in opened} == {tmp_path.resolve() / "scratch"}
+
+
 def test_damaged_file_is_not_a_result(database: Any, tmp_path: Path) -> None:
     ((page,),) = database.writer.execute("SELECT rootpage FROM sqlite_master WHERE name = 'users'")
     ((page_size,),) = database.writer.execute("PRAGMA page_size")
