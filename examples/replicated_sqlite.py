@@ -17,6 +17,13 @@ The database is inside the peer's data directory, so docs/operations.md and docs
     zmqraft backup -c cluster/cluster.yaml monday.backup
     zmqraft restore -c cluster/cluster.yaml monday.backup a
 
+Peers compare the results of their updates, so they notice a wrong row only once an update returns it. To compare whole
+databases, apply the entry `checksum`. Its result is a SHA-256 of the schema and of all rows, with their rowids:
+
+    zmqraft alarm check -c cluster/cluster.yaml checksum
+
+In Python, `client.apply(CHECKSUM)` returns it. Updates and queries wait while a peer reads its whole database.
+
 Besides the database, the log and the last snapshot, keep three times the database's size free. Taking a snapshot needs
 room for it and for a temporary copy. Installing one needs room for SQLite's write-ahead log as well.
 
@@ -25,6 +32,7 @@ A query delays updates, but is aborted after two seconds. Writers must be truste
 and once a table has the largest possible rowid, SQLite picks further ones at random, or reports a full disk.
 """
 
+import hashlib
 import json
 import re
 import resource
@@ -36,6 +44,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from subprocess import PIPE, Popen
 from tempfile import TemporaryDirectory
@@ -46,9 +55,11 @@ import yaml
 from zmqraft import CommandError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftClient
 from zmqraft.protocol import EntryBatch
 
+CHECKSUM = b"checksum"
 QUERY_SECONDS = 2
 QUERY_MEMORY = 512 << 20
 RESULT_SIZE_MAX = 8 << 20
+VIRTUAL_COLUMN = 2  # in the last field of PRAGMA table_xinfo
 
 DENIED_ACTIONS = {
     sqlite3.SQLITE_TRANSACTION,
@@ -121,6 +132,42 @@ def quote(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
+def table_queries(connection: sqlite3.Connection, table: str) -> Iterator[str]:
+    """Yield the queries that read all that a table stores, in a defined order."""
+    columns = connection.execute(f"PRAGMA table_xinfo({quote(table)})").fetchall()
+    names = {name.lower() for _, name, *_ in columns}
+    rowids = [alias for alias in ("rowid", "_rowid_", "oid") if alias not in names]  # a column hides its namesake
+    source = f"{quote(table)} NOT INDEXED"
+    if key := connection.execute(f"PRAGMA index_info({quote(table)})").fetchall():  # only if it is WITHOUT ROWID
+        source += " ORDER BY " + ", ".join(f"{quote(name)} COLLATE BINARY" for *_, name in key)  # NOCASE could tie
+    elif rowids:
+        source += f" ORDER BY {rowids[0]}"
+        yield f"SELECT {rowids[0]} FROM {source}"  # separately, because the table may be at the limit of columns
+    # A VIRTUAL column stores nothing, and computing it can fail.
+    stored = [quote(name) for _, name, *_, kind in columns if kind != VIRTUAL_COLUMN]
+    yield f"SELECT {', '.join(stored)} FROM {source}"
+
+
+def checksum(connection: sqlite3.Connection) -> bytes:
+    """Hash the schema and all tables, including sqlite_sequence, but not the layout of the file."""
+    queries = ["SELECT sql FROM sqlite_master ORDER BY rowid"]  # the order determines which trigger runs first
+    for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY rowid").fetchall():
+        if table != "raft_progress":  # depends on how this peer has batched the entries
+            queries.extend(table_queries(connection, table))
+    digest = hashlib.sha256()
+    connection.text_factory = bytearray  # text can be invalid UTF-8, and must differ from a blob
+    try:
+        for sql in queries:
+            for value in chain.from_iterable(connection.execute(sql)):
+                data = value if isinstance(value, bytes | bytearray) else repr(value).encode()
+                digest.update(f"{type(value).__name__} {len(data)}:".encode())
+                digest.update(data)
+            digest.update(b";")
+    finally:
+        connection.text_factory = str
+    return digest.hexdigest().encode()
+
+
 def refuse(*_: object) -> None:
     raise NotImplementedError
 
@@ -169,6 +216,8 @@ class Database(StateMachineBase):
         return results
 
     def apply(self, entry: LogEntry) -> bytes:
+        if entry.data == CHECKSUM:
+            return checksum(self.writer)
         self.now, sql, parameters = parse(entry.data)
         if any(DENIED_WORDS.findall(sql)):
             raise CommandError("ROLLBACK and EXPLAIN are not allowed in an update; use ABORT, or a query")

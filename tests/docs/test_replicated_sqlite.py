@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from zmqraft.utils.id import new_request_id
 
 Database = sqlite_peer.example.Database
 statement = sqlite_peer.example.statement
+CHECKSUM = sqlite_peer.example.CHECKSUM
 
 SCRIPT = "replicated_sqlite.py"
 SCHEMA = [
@@ -100,6 +102,10 @@ def test_updates_are_deterministic() -> None:
     assert results[-3:] == [b'[[2, "ff"]]', b'[[1, "Ada"], [2, "rollback"]]', b"[[0]]"]
 
 
+def test_checksum_is_deterministic() -> None:
+    check_state_machine(InProcessDatabase, [CHECKSUM, *SCHEMA, CHECKSUM])
+
+
 def apply(database: Any, *updates: bytes) -> Any:
     builder = BatchBuilder()
     for update in updates:
@@ -132,6 +138,78 @@ def test_updates_use_the_clients_time(database: Any) -> None:
     sql = "INSERT INTO events (token) VALUES (1) RETURNING at, date('NOW', '+1 day'), time(), strftime('%Y')"
     (result,) = apply(database, json.dumps(["2001-02-03T04:05:06+00:00", sql]).encode())
     assert json.loads(result) == [["2001-02-03 04:05:06", "2001-02-04", "04:05:06", "2001"]]
+
+
+#: Tables that are hard to read completely, or in a defined order.
+ODD_TABLES = [
+    statement(sql)
+    for sql in (
+        "CREATE TABLE plain (x, y)",
+        "INSERT INTO plain VALUES (1, 'a'), (0.1, 'bc'), (NULL, CAST(x'ff' AS TEXT))",
+        "CREATE TABLE computed AS SELECT 'not JSON' AS x",
+        "ALTER TABLE computed ADD COLUMN fails AS (json(x))",
+        "CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT)",
+        "INSERT INTO counted VALUES (NULL)",
+        "CREATE TABLE keyed (k COLLATE NOCASE, v, PRIMARY KEY (k COLLATE BINARY)) WITHOUT ROWID",
+        "INSERT INTO keyed VALUES ('a', 1), ('A', 2)",
+        'CREATE TABLE [odd "name] (ROWID, [a "b])',
+        'INSERT INTO [odd "name] VALUES (1, 1), (1, 2)',
+        "CREATE TABLE hidden (rowid, _rowid_, oid)",
+        "INSERT INTO hidden VALUES (1, 1, 1)",
+        f"CREATE TABLE wide ({', '.join(f'c{number}' for number in range(2000))})",
+        "INSERT INTO wide (c1999) VALUES (1)",
+    )
+]
+
+
+def test_checksum_is_equal_for_equal_content(database: Any, tmp_path: Path) -> None:
+    *results, expected = apply(database, *ODD_TABLES, CHECKSUM)
+    assert results == [b"[]"] * len(ODD_TABLES)
+    assert re.fullmatch(b"[0-9a-f]{64}", expected)
+    assert apply(database, statement("SELECT name FROM users")) == [b'[["Ada"]]']
+
+    with contextlib.closing(Database(tmp_path / "replayed")) as replayed:
+        # Moves the other tables to different pages.
+        apply(replayed, statement("CREATE TABLE ballast AS SELECT zeroblob(100000)"))
+        for update in [*SCHEMA, *ODD_TABLES, statement("DROP TABLE ballast")]:
+            apply(replayed, update)
+        assert apply(replayed, CHECKSUM) == [expected]
+    with contextlib.closing(Database(tmp_path / "replayed")) as restarted:
+        assert apply(restarted, CHECKSUM) == [expected]
+    with contextlib.closing(Database(tmp_path / "restored")) as restored:
+        restored.restore(mock.Mock(chunks=database.snapshot))
+        assert apply(restored, CHECKSUM) == [expected]
+
+    database.writer.execute("DROP TABLE hidden")  # SQL cannot name the order of its rows
+    ordered = apply(database, CHECKSUM)
+    database.writer.execute("PRAGMA reverse_unordered_selects = ON")
+    assert apply(database, CHECKSUM) == ordered
+
+
+def test_checksum_finds_every_difference(database: Any) -> None:
+    *_, expected = apply(database, *ODD_TABLES, CHECKSUM)
+    for change in (
+        "UPDATE users SET name = 'Eve'",
+        "DELETE FROM users",
+        "UPDATE plain SET x = 1.0 WHERE x = 1",
+        "UPDATE plain SET x = '1' WHERE x = 1",
+        "UPDATE plain SET x = 0.10000000000000002 WHERE x = 0.1",
+        "UPDATE plain SET x = 'None' WHERE x IS NULL",
+        "UPDATE plain SET y = CAST(y AS BLOB)",
+        "UPDATE plain SET rowid = 9 WHERE rowid = 3",
+        'UPDATE [odd "name] SET oid = 9 WHERE oid = 2',
+        "UPDATE sqlite_sequence SET seq = 9",
+        "UPDATE keyed SET v = 3 - v",
+        "UPDATE hidden SET oid = 2",
+        "UPDATE wide SET c1999 = 2",
+        "CREATE INDEX times ON events (at)",
+        "CREATE TRIGGER t AFTER INSERT ON users BEGIN DELETE FROM events; END",
+    ):
+        database.writer.execute("BEGIN")
+        database.writer.execute(change)
+        assert sqlite_peer.example.checksum(database.writer) != expected, change
+        database.writer.execute("ROLLBACK")
+        assert apply(database, CHECKSUM) == [expected]
 
 
 def test_queries_change_nothing(database: Any, tmp_path: Path) -> None:
