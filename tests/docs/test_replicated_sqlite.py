@@ -102,6 +102,7 @@ def test_updates_are_deterministic() -> None:
     assert results[-3:] == [b'[[2, "ff"]]', b'[[1, "Ada"], [2, "rollback"]]', b"[[0]]"]
 
 
+@pytest.mark.slow
 def test_checksum_is_deterministic() -> None:
     check_state_machine(InProcessDatabase, [CHECKSUM, *SCHEMA, CHECKSUM])
 
