@@ -114,18 +114,19 @@ class Pod:
                 options.extend(["--dir", str(parent)])
             options.extend([kind, str(source), str(target)])
 
-        python = {sys.prefix, sys.base_prefix, str(ROOT), str(Path(zmq.__file__).resolve().parents[1])}
-        for path in sorted({"/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", *python}):
-            mount(path, path, "--ro-bind-try")
-        mount(sys.prefix, "/opt/venv")
-        mount(image.files, image.workdir)
-        mount(cluster.directory / "resolv.conf", "/etc/resolv.conf")
         for volume in container["volumeMounts"]:
             source = cluster.volume(volume["name"], self.name)
             mount(source, volume["mountPath"], "--ro-bind" if volume.get("readOnly") else "--bind")
             for other in container["volumeMounts"]:
                 if Path(other["mountPath"]).parent == Path(volume["mountPath"]):
                     (source / Path(other["mountPath"]).name).mkdir(exist_ok=True)
+        # After the volumes, because the one at /tmp would hide a checkout there.
+        python = {sys.prefix, sys.base_prefix, str(ROOT), str(Path(zmq.__file__).resolve().parents[1])}
+        for path in sorted({"/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", *python}):
+            mount(path, path, "--ro-bind-try")
+        mount(sys.prefix, "/opt/venv")
+        mount(image.files, image.workdir)
+        mount(cluster.directory / "resolv.conf", "/etc/resolv.conf")
         if container["securityContext"]["readOnlyRootFilesystem"]:
             options += ["--remount-ro", "/"]
         fields = {"metadata.name": self.name, "status.podIP": self.address}

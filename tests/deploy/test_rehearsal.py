@@ -75,7 +75,7 @@ def rehearsal(tmp_path: Path) -> Iterator[Rehearsal]:
 def test_commands_work_on_read_only_root(rehearsal: Rehearsal) -> None:
     rehearsal.follow("First start")
     rehearsal.check("first start", 3)
-    for command in ("state", "history", "jobs", "timers"):
+    for command in ("state", "history", "jobs list", "timers list", "check box_office:BoxOffice"):
         rehearsal.cluster.kubectl(f"exec tickets-0 -- zmqraft {command}")
 
 
