@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from zmqraft.config.settings import DataSettings, Settings
+from zmqraft.config.validation import camel_case
 from zmqraft.protocol import FramesProtocol, Protocols
-from zmqraft.server.config.settings import DataSettings, Settings
-from zmqraft.server.config.validation import camel_case
 
 ROOT = Path(__file__).parents[2]
 PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT / directory).glob("*.md"))]

@@ -13,8 +13,8 @@ from support.command import free_ports
 from support.local_cluster import cluster_settings, wait_for
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.settings import Settings
 from zmqraft.server import build_peer
-from zmqraft.server.config.settings import Settings
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -13,7 +13,7 @@ from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
 from simulator.disk import DISK_SIZE
 from zmqraft.api import StateMachineBase
-from zmqraft.server.config.settings import CompactSettings, DataSettings
+from zmqraft.config.settings import CompactSettings, DataSettings
 
 MIB = 1 << 20
 ENTRY_SIZE = MIB // 4

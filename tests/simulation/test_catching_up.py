@@ -14,10 +14,10 @@ from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
 from simulator.runner import Process
 from zmqraft import KeyValue
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
-from zmqraft.server.config.settings import ObjectLimits
 
 VALUE_SIZE, KEY_COUNT = 50_000, 60
 STATE_SIZE = VALUE_SIZE * KEY_COUNT

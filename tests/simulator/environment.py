@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from zmqraft.api import SnapshotBase
+from zmqraft.config.settings import Limits
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.outbound import LinkAction
 
 _Peer = TypeVar("_Peer")

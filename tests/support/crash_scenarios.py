@@ -6,10 +6,10 @@ from simulator.disk import SimulatedDisk
 from support.crashes import Scenario
 from support.logs import LogOracle, batch_of, make_entry, read_all, request_id_at
 from zmqraft.api import SnapshotContext
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryType, LogEntry, encode_json
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, restore_or_drop_entries

@@ -11,10 +11,10 @@ import zmq
 
 from support.command import WAIT_TIMEOUT_S, free_url
 from zmqraft.cli.keys import create_key
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.parts import open_log, open_persistence
 from zmqraft.server.runtime.peer import ZmqRaft

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.cli.output import configure_logging
+from zmqraft.config.loading import load_settings
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer
-from zmqraft.server.config.loading import load_settings
 
 #: Requests the total and the index of the last entry in it.
 MESSAGE = b"total"

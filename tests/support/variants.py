@@ -22,11 +22,11 @@ from support.local_cluster import SECRET, cluster_settings
 from support.sqlite_stores import open_log
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli.keys import create_key
+from zmqraft.config.settings import BroadcastSettings, Settings
 from zmqraft.constants import RESULT_SIZE_MAX
 from zmqraft.errors import CommandError, ConfigurationError
 from zmqraft.protocol import LogEntry
 from zmqraft.server import build_peer
-from zmqraft.server.config.settings import BroadcastSettings, Settings
 
 
 @dataclass(frozen=True)

@@ -28,11 +28,11 @@ import click
 
 from zmqraft.cli.output import describe_version, is_terminal, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.connections import check_platform
 from zmqraft.replicated import KeyValue, Observer
-from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.server.monitor import web_monitor
 from zmqraft.server.monitor.source import source_of
 from zmqraft.storage import FileLog

@@ -10,9 +10,9 @@ import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output
+from zmqraft.config.loading import load_settings
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.protocol.keys import check_private
-from zmqraft.server.config.loading import load_settings
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.object_checks import describe_queues

@@ -12,10 +12,10 @@ import click
 from zmqraft.cli.keys import create_directory, create_file, create_key
 from zmqraft.cli.options import INIT_FILE_NAME
 from zmqraft.cli.output import notice
+from zmqraft.config.settings import CLIENT_KEY
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import parse_url, with_key
-from zmqraft.server.config.settings import CLIENT_KEY
 
 _TEMPLATE = """\
 raft:

@@ -13,11 +13,11 @@ import click
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options
 from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
+from zmqraft.config.settings import Settings
 from zmqraft.errors import CommandError, OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
-from zmqraft.server.config.settings import Settings
 
 #: The exit status if a key does not exist, or does not have the expected revision.
 _STATUS_NO_MATCH = 1

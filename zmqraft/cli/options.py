@@ -13,12 +13,7 @@ from typing import Any
 import click
 
 from zmqraft.cli.output import configure_logging
-from zmqraft.constants import PORT_DEFAULT
-from zmqraft.errors import ConfigurationError, RequestTimeoutError
-from zmqraft.protocol.outgoing import Failure, Problem
-from zmqraft.protocol.request_id import request_id_from_text
-from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
-from zmqraft.server.config.loading import (
+from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,
     env_for_clients,
     load_for_clients,
@@ -27,7 +22,12 @@ from zmqraft.server.config.loading import (
     settings_from_env,
     with_env_defaults,
 )
-from zmqraft.server.config.settings import PeerAddress
+from zmqraft.config.settings import PeerAddress
+from zmqraft.constants import PORT_DEFAULT
+from zmqraft.errors import ConfigurationError, RequestTimeoutError
+from zmqraft.protocol.outgoing import Failure, Problem
+from zmqraft.protocol.request_id import request_id_from_text
+from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
 from zmqraft.server.monitor.probe import Cluster, probe_cluster
 from zmqraft.utils.monitor import query_peer
 

@@ -9,8 +9,8 @@ import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, format_size, notice
+from zmqraft.config.validation import camel_case
 from zmqraft.protocol.url import split_key
-from zmqraft.server.config.validation import camel_case
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse

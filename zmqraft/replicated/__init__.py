@@ -11,6 +11,7 @@ Applications import the names below from `zmqraft`. The subpackages are:
 
 from __future__ import annotations
 
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.peer import Observer, Peer
@@ -22,7 +23,6 @@ from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 from zmqraft.replicated.store.transaction import timer_arguments
 from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
-from zmqraft.server.config.settings import ObjectLimits
 
 __all__ = [
     "Change",

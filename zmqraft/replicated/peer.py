@@ -20,6 +20,15 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, Typ
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
+from zmqraft.config.loading import (
+    NAMESPACE_DEFAULT,
+    env_for_clients,
+    load_for_clients,
+    load_settings,
+    settings_from_env,
+    with_env_defaults,
+)
+from zmqraft.config.settings import ObjectLimits, Settings
 from zmqraft.errors import RequestTimeoutError, shown
 from zmqraft.replicated.caller.call_queue import QUERY
 from zmqraft.replicated.caller.calls import (
@@ -35,7 +44,6 @@ from zmqraft.replicated.caller.direct import CallThread
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.messages import DROP, builtin_invocation
 from zmqraft.replicated.node.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
-from zmqraft.replicated.node.local import local_config
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.node.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
@@ -44,15 +52,7 @@ from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, p
 from zmqraft.replicated.store.schema import UpgradePendingError
 from zmqraft.replicated.store.view import View
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
-from zmqraft.server.config.loading import (
-    NAMESPACE_DEFAULT,
-    env_for_clients,
-    load_for_clients,
-    load_settings,
-    settings_from_env,
-    with_env_defaults,
-)
-from zmqraft.server.config.settings import ObjectLimits, Settings
+from zmqraft.server.runtime.local import local_config
 from zmqraft.server.runtime.parts import check_peers, peer_settings
 
 _K = TypeVar("_K")

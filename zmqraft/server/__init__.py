@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zmqraft.server.config.settings import (
+from zmqraft.config.settings import (
     BroadcastSettings,
     CompactSettings,
     DataSettings,

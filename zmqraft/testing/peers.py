@@ -21,6 +21,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from zmqraft import asyncio as aio
 from zmqraft.client.arguments import ClientOptions, as_seconds
 from zmqraft.client.io.waiting import run
+from zmqraft.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.errors import CommandError
 from zmqraft.replicated import compatibility
 from zmqraft.replicated.caller.call_queue import COMMAND
@@ -36,7 +37,6 @@ from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.objects import path_of, source_of
 from zmqraft.replicated.store.view import View
-from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.server.runtime.parts import Parts
 from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts, start_new_term
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence

@@ -12,9 +12,9 @@ from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports
 from support.local_cluster import wait_for
 from support.logs import make_entry
 from support.process import program_text
+from zmqraft.config.loading import load_settings
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer
-from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import FileLog, RaftPersistence, StatePersistence
 
 

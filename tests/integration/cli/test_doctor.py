@@ -19,10 +19,10 @@ from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, wr
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
+from zmqraft.config.loading import load_settings
+from zmqraft.config.settings import DataSettings
 from zmqraft.protocol.url import host_and_port
 from zmqraft.server import build_peer
-from zmqraft.server.config.loading import load_settings
-from zmqraft.server.config.settings import DataSettings
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster, probe_cluster

@@ -15,10 +15,10 @@ from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports
 from support.local_cluster import wait_for
 from support.process import running_peer
 from support.variants import Words
+from zmqraft.config.loading import load_settings
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.loading import load_settings
 
 pytestmark = pytest.mark.slow
 

@@ -22,10 +22,10 @@ from support.missing import linux_only
 from support.process import ZMQRAFT, Process, running_peer
 from zmqraft.cli.run import _Supervisor, _watchdog, run_peer
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.loading import load_settings
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.errors import CorruptionError
 from zmqraft.server import build_peer
-from zmqraft.server.config.loading import load_settings
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, FileLog
 
 

@@ -25,10 +25,10 @@ from support.process import run_program
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.server import ZmqRpcSocket
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.transport import binding
 

@@ -15,8 +15,8 @@ from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_confi
 from support.local_cluster import wait_for
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.loading import load_settings
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.config.loading import load_settings
 
 pytestmark = pytest.mark.slow
 

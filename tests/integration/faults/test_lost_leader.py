@@ -20,10 +20,10 @@ from support.process_cluster import SECRET, ProcessCluster
 from support.tcp_proxy import Link, Links
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.io.io_thread import IoThread
+from zmqraft.config.loading import load_settings
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.config.loading import load_settings
 from zmqraft.server.engine.engine import Engine
 
 #: The response timeout. It is longer than any election, so `counters.searches` shows whether a client waited for it.

@@ -20,11 +20,11 @@ from support.command import (
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from support.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
+from zmqraft.config.loading import load_settings
+from zmqraft.config.settings import PeerAddress
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.config.loading import load_settings
-from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.probe import probe_cluster
 from zmqraft.utils import PeerResponse, query_peers

@@ -18,8 +18,8 @@ from support.command import WAIT_TIMEOUT_S, free_ports, free_url
 from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.settings import DataSettings, Settings, WebMonitorSettings
 from zmqraft.server import build_peer
-from zmqraft.server.config.settings import DataSettings, Settings, WebMonitorSettings
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor.server import serving
 from zmqraft.server.monitor.source import source_of

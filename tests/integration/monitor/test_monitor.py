@@ -27,10 +27,10 @@ from support.local_cluster import admitted, cluster_settings, running_cluster, w
 from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE
+from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.monitor import PeerCollector
 from zmqraft.replicated.node import hosting
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor import source as source_module
 from zmqraft.server.monitor.server import serving

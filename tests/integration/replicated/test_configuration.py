@@ -17,7 +17,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports, free_url, printed, run_c
 from support.local_cluster import wait_for
 from support.process import Process
 from zmqraft import Client, CommandError, ConfigurationError, KeyValue, ObjectLimits, Observer, Peer
-from zmqraft.server.config.loading import load_settings
+from zmqraft.config.loading import load_settings
 
 
 @pytest.fixture(autouse=True)

@@ -16,10 +16,10 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.process import run_process
 from zmqraft import Client, KeyValue, Observer, Peer, Replicated
+from zmqraft.config.loading import load_settings
 from zmqraft.errors import ConfigurationError, SchemaError
 from zmqraft.protocol.url import host_and_port
 from zmqraft.replicated.node.hosting import RealNodePlatform
-from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import lock_directory
 
 
@@ -103,7 +103,7 @@ def test_refuses_directory_that_is_in_use_under_another_path(used: Path) -> None
 
 
 def test_refuses_peer_in_another_network(used: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.local._WAIT_TIMEOUT", 0.05)
+    monkeypatch.setattr("zmqraft.server.runtime.local._WAIT_TIMEOUT", 0.05)
     with lock_directory(used / "local"), pytest.raises(ConfigurationError, match="not reachable"):
         Peer.local(KeyValue(), used)
 

@@ -25,6 +25,7 @@ from zmqraft import constants
 from zmqraft.api import StateMachineBase
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.config.settings import BroadcastSettings, Settings
 from zmqraft.errors import (
     AccessDeniedError,
     ConfigurationError,
@@ -36,7 +37,6 @@ from zmqraft.protocol import FramesProtocol, Protocols
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, connect
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import BroadcastSettings, Settings
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
 from zmqraft.server.transport.read_scheduler import ReadScheduler

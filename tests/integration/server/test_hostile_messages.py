@@ -19,10 +19,10 @@ from support.process import resident_kib, running_peer
 from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.config.loading import load_settings
+from zmqraft.config.settings import Settings
 from zmqraft.protocol import new_request_id
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.loading import load_settings
-from zmqraft.server.config.settings import Settings
 
 COUNT = 3000
 #: Allowed memory growth per 3,000 messages: a third of their total size, and well above noise.

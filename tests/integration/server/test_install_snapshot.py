@@ -10,10 +10,10 @@ import pytest
 
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, admitted, cluster_settings, wait_for
 from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.config.settings import Settings
 from zmqraft.errors import PeerFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import Settings
 
 
 class Recorder(StateMachineBase):

@@ -19,12 +19,12 @@ from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_pe
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.config.settings import BroadcastSettings, PeerAddress, Settings
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.errors import ConfigurationError, RequestError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import with_key
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import BroadcastSettings, PeerAddress, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.repair import Repair

@@ -13,11 +13,11 @@ from support.local_cluster import SECRET, RawClient, admitted, cluster_settings,
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.settings import PeerAddress
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import with_key
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.transport import sockets
 
 pytestmark = pytest.mark.slow

@@ -23,6 +23,7 @@ from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.constants import LOCAL_IDENTITY, REQUEST_UPDATE
 from zmqraft.errors import (
     ConfigurationError,
@@ -35,7 +36,6 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, new_request_id
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
 from zmqraft.server.transport.sockets import IoThreads

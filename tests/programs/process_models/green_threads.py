@@ -17,8 +17,8 @@ from common import CONFIG
 
 import zmqraft.asyncio
 from zmqraft import Client, ConfigurationError, Observer, Peer
+from zmqraft.config.loading import load_settings
 from zmqraft.server import build_peer
-from zmqraft.server.config.loading import load_settings
 
 for start in (
     lambda: Client.from_config(CONFIG),

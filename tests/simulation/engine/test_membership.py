@@ -8,10 +8,10 @@ import pytest
 
 from support.invariants import Invariants
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
+from zmqraft.config.settings import PeerAddress
 from zmqraft.constants import ABSENT, CONFIG_BAD, CONFIG_IN_PROGRESS, EXTENDED_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
-from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
 
 

@@ -20,9 +20,9 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output, notice
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
 from zmqraft.client.io.base import check_member
+from zmqraft.config.settings import PeerAddress
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
-from zmqraft.server.config.settings import PeerAddress
 from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
 
 _POLL_INTERVAL_S = 0.05

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote
 
+from zmqraft.config.settings import PeerAddress
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import parse_url, split_key
-from zmqraft.server.config.settings import PeerAddress
 
 #: (ID, URL) pairs.
 Peers = tuple[tuple[str, str], ...]

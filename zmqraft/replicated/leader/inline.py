@@ -6,6 +6,7 @@ import math
 from random import Random
 from typing import Any, Final, cast
 
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader.clock import LeaderClock
@@ -17,7 +18,6 @@ from zmqraft.replicated.messages import Commands, Invocation, OpenSession, Opera
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
-from zmqraft.server.config.settings import ObjectLimits
 
 _TERM: Final = 1
 _ENTRY_SIZE_MAX: Final = 1024 * 1024

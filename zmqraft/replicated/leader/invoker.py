@@ -21,6 +21,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from zmqraft._logging import get_logger
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
 from zmqraft.replicated.leader.worker import Aborted, Steps, TimedCall
 from zmqraft.replicated.messages import RAISED, RETURNED, refusal, returned
@@ -30,7 +31,6 @@ from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import Transaction
 from zmqraft.replicated.store.view import QueryView
-from zmqraft.server.config.settings import ObjectLimits
 
 logger = get_logger(__name__)
 

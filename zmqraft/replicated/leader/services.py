@@ -8,6 +8,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.errors import (
     SchemaError,
     shown,
@@ -26,7 +27,6 @@ from zmqraft.replicated.store.schema import (
     check_code,
     read_schema,
 )
-from zmqraft.server.config.settings import ObjectLimits
 
 
 @dataclass(frozen=True, slots=True)

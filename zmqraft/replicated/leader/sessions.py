@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 
 import msgpack
 
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.errors import DecodeError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.messages import KEY_SIZE, returned, split_returned
@@ -24,7 +25,6 @@ from zmqraft.replicated.store.codec import DIGEST_SIZE, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
 from zmqraft.replicated.store.schema import CLI_VERSION, NO_SCHEMA, decode_code, read_schema
-from zmqraft.server.config.settings import ObjectLimits
 
 #: The name of the space that maps each session id to its `Session`.
 SESSIONS: Final = "#sessions"

@@ -13,9 +13,9 @@ from __future__ import annotations
 from typing import Final
 
 from zmqraft.api import LogBase
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries
-from zmqraft.server.config.settings import ObjectLimits
 
 #: The number of entries that are searched for a time. Only entries with transactions have one, in their header.
 _SEARCH_MAX: Final = 16

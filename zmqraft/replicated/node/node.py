@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from zmqraft._logging import LOG_QUEUE, get_logger
+from zmqraft.config.settings import ObjectLimits
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import (
     AccessDeniedError,
@@ -50,7 +51,6 @@ from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.schema import NO_SCHEMA, SCHEMAS, read_schema
-from zmqraft.server.config.settings import ObjectLimits
 
 logger = get_logger(__name__)
 

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
+from zmqraft.config.settings import Settings
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
-from zmqraft.server.config.settings import Settings
 
 logger = get_logger(__name__)
 

@@ -35,6 +35,7 @@ from zmqraft import constants
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
 from zmqraft.api.state_machine import Route
+from zmqraft.config.settings import Limits, Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
@@ -42,7 +43,6 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.results import encode_redirect
 from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
-from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.apply_monitor import BEHIND_DELAY, ApplyMonitor
 from zmqraft.server.engine.clients._router import split_entries
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN, drop_unencodable

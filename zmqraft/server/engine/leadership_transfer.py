@@ -21,11 +21,11 @@ from dataclasses import dataclass
 
 from zmqraft import constants
 from zmqraft._logging import get_logger
+from zmqraft.config.settings import Settings
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import NotLeaderError, shown
 from zmqraft.protocol import Protocols
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.apply_monitor import ApplyMonitor
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.identities import Identities

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.config.settings import Limits
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendToLog, CheckpointToLog, TruncateLog
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, LogEntry
-from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 
 logger = get_logger(__name__)

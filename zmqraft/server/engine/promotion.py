@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import contextlib
 
+from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.config_updates import ChangeRejectedError, ConfigChange, build_joint_config
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, PollResponse

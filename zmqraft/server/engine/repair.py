@@ -30,13 +30,13 @@ from typing import Any, Final
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import PersistenceBase, SnapshotBase
+from zmqraft.config.settings import PeerAddress, Settings, with_facts
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import encode_position
 from zmqraft.protocol.packing import unpack
 from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
-from zmqraft.server.config.settings import PeerAddress, Settings, with_facts
 from zmqraft.server.engine.clients.backpressure import drop_unencodable
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id

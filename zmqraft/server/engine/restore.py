@@ -15,11 +15,11 @@ from typing import Final
 
 from zmqraft import constants
 from zmqraft.api import PersistenceBase
+from zmqraft.config.settings import Settings
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.results import encode_redirect
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 
 _UPDATE_REFUSAL: Final = Protocols.REQUEST_UPDATE.encode_response(False, None)

@@ -11,11 +11,11 @@ from random import Random
 
 from zmqraft import constants
 from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.log_terms import LogTerms
 from zmqraft.core.raft import Raft, Timing
 from zmqraft.errors import ConfigurationError, CorruptionError, RemoteProtocolError
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import configurations_of
 from zmqraft.storage.state.raft_persistence import lost_term_error
 

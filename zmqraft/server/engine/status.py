@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from zmqraft.api import LogBase
+from zmqraft.config.settings import Settings
+from zmqraft.config.validation import camel_case
 from zmqraft.core.raft import Raft
-from zmqraft.server.config.settings import Settings
-from zmqraft.server.config.validation import camel_case
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 #: Bucket upper bounds for duration histograms, in seconds.

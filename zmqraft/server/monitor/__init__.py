@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from zmqraft.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from zmqraft.server.config.settings import WebMonitorSettings
+    from zmqraft.config.settings import WebMonitorSettings
     from zmqraft.server.monitor.source import PeerHealth
 
 

@@ -19,8 +19,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from zmqraft._logging import LOG_QUEUE, get_logger
+from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.errors import ConfigurationError
-from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.server.monitor.app import make_app
 from zmqraft.server.monitor.source import PeerHealth
 from zmqraft.storage.fs.file_system import call_after_fork

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from zmqraft.client import ZmqRaftPeerClient
+from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.host.local_updates import PrivateContext
 from zmqraft.server.monitor.probe import Cluster, probe_cluster

@@ -16,9 +16,9 @@ from typing import Final
 import zmq
 
 from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, CorruptionError
 from zmqraft.protocol.zmq_io import send_message
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.repair import Repair, settings_for_log, stored_members
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind_router, new_router

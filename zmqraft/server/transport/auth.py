@@ -20,10 +20,10 @@ import zmq
 
 from zmqraft import constants
 from zmqraft._logging import get_logger
+from zmqraft.config.settings import Settings
 from zmqraft.errors import ConfigurationError, PeerFailedError
 from zmqraft.protocol.keys import Caller, KeyRole, Keys, check_private, file_version, read_authorized_keys
 from zmqraft.protocol.schema import is_unknown_extension
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 
 logger = get_logger(__name__)

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator, Sequence
 import zmq
 
 from zmqraft._logging import get_logger
+from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.endpoints import Endpoint, endpoint_of
 from zmqraft.protocol.url import is_loopback, tcp_url
-from zmqraft.server.config.settings import Settings
 
 logger = get_logger(__name__)
 

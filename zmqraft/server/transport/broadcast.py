@@ -16,13 +16,13 @@ import zmq
 
 from zmqraft._logging import get_logger
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
+from zmqraft.config.settings import Settings
 from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL, REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.connections import key_of, source_of
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator

@@ -24,6 +24,7 @@ from typing import Any, cast
 import zmq
 
 from zmqraft._logging import get_logger
+from zmqraft.config.settings import stored_facts
 from zmqraft.constants import OBJECT_QUERY
 from zmqraft.core.raft import Role
 from zmqraft.errors import shown
@@ -31,7 +32,6 @@ from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
-from zmqraft.server.config.settings import stored_facts
 from zmqraft.server.engine.clients.router import RequestReader
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.outbound import LinkAction

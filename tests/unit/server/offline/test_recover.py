@@ -18,11 +18,11 @@ from support.crashes import Crashes, Scenario
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, make_entry, read_all
 from zmqraft.api import SnapshotContext
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import ConfigurationError, CorruptionError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import open_raft, recover_configurations
 from zmqraft.server.offline.recover import Recovery, RecoveryPlan, recover_offline

@@ -19,12 +19,12 @@ from support.logs import entries
 from support.zmq_raft_files import file, make_log, patch
 from zmqraft.api import SnapshotContext
 from zmqraft.cli.keys import create_key
+from zmqraft.config.settings import stored_facts
 from zmqraft.constants import COPY_ENTRIES, COPY_SNAPSHOT, PEER_STATUS
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import Settings, build_peer
-from zmqraft.server.config.settings import stored_facts
 from zmqraft.server.engine import repair
 from zmqraft.server.runtime.parts import open_log
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, RaftPersistence, SnapshotFile

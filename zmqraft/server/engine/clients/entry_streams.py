@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, SnapshotBase
 from zmqraft.api.state_machine import Route
+from zmqraft.config.settings import Settings
 from zmqraft.constants import (
     ENTRIES_LAST,
     ENTRIES_MORE,
@@ -27,7 +28,6 @@ from zmqraft.constants import (
 from zmqraft.errors import CorruptionError, LocalProtocolError, RemoteProtocolError, StorageError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.packing import pack
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
 from zmqraft.storage.fs.token_file import corruption_detail
 

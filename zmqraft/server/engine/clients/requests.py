@@ -22,12 +22,12 @@ from functools import partial
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
+from zmqraft.config.settings import Limits, Settings
 from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.raft import Raft
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, Protocols, request_id_seconds
 from zmqraft.protocol.packing import unpack
-from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams

@@ -34,12 +34,12 @@ from typing import Any, NamedTuple
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import encode_json
 from zmqraft.protocol.url import split_key
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Poller, PollResponse

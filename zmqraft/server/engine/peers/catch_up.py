@@ -21,12 +21,12 @@ from typing import Any
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase
+from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RESYNC_REMEDY, OutOfOrderError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import EntriesFlow, Position, SnapshotChunk, encode_position
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.inbound import configurations_of
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot

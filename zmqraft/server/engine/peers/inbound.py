@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 
 from zmqraft import constants
 from zmqraft.api import SnapshotBase
+from zmqraft.config.settings import Limits
 from zmqraft.core.configuration import ClusterConfiguration, check_name
 from zmqraft.core.messages import AppendEntries, CommitNotice, RequestVote, SnapshotReply
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols, decode_json, decode_uint, encode_uint
 from zmqraft.protocol.packing import unpack
-from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.fragments import IncomingFragments
 from zmqraft.server.engine.peers.identities import Identities, cluster_of, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot

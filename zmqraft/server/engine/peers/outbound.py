@@ -23,13 +23,13 @@ from typing import NamedTuple
 
 from zmqraft import constants
 from zmqraft.api import LogBase
+from zmqraft.config.settings import Limits, Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendReply, CommitNotice, RequestVote, SendAppend, SendSnapshot, VoteReply
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
 from zmqraft.protocol.packing import pack
-from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.remote_peer import Message, RemotePeer

@@ -1,4 +1,4 @@
-"""The configuration file that `Peer.local` generates, and through which other processes find that peer."""
+"""The configuration file that `Peer.local` and `ZmqRaft.local` generate, through which other processes find the peer."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
+from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings, read_config_file
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
-from zmqraft.server.config.loading import NAMESPACE_DEFAULT, load_settings, read_config_file
 from zmqraft.storage import OS_FILE_SYSTEM, lock_directory
 
 _PEER_ID: Final = "local"
@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 
 def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bool) -> _T:
-    """Call ``load`` with the path of a directory's configuration file, and return its result.
+    """Return the result of calling ``load`` with the path of a directory's configuration file.
 
     The file is created first if it is missing and ``create`` is true. If its port is unusable, it gets a new one.
     ``load`` runs while the directory is locked. A process that reaches the directory by another path, as from a

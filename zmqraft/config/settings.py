@@ -18,11 +18,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from zmqraft import constants
-from zmqraft.constants import INTEGER_MAX
-from zmqraft.errors import ConfigurationError
-from zmqraft.protocol.keys import Keys, check_has_key
-from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_url, split_key, with_key
-from zmqraft.server.config.validation import (
+from zmqraft.config.validation import (
     Section,
     camel_case,
     checked,
@@ -35,6 +31,10 @@ from zmqraft.server.config.validation import (
     table,
     text,
 )
+from zmqraft.constants import INTEGER_MAX
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.keys import Keys, check_has_key
+from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_url, split_key, with_key
 
 _MIB = 1024 * 1024
 _WEBMONITOR_PORT = 8050

@@ -8,9 +8,9 @@ from types import ModuleType
 
 import pytest
 
+from zmqraft.config.loading import load_settings, read_config_file
+from zmqraft.config.settings import Settings
 from zmqraft.errors import ConfigurationError
-from zmqraft.server.config.loading import load_settings, read_config_file
-from zmqraft.server.config.settings import Settings
 
 YAML = """
 raft:

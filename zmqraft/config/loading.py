@@ -15,8 +15,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from zmqraft.config.settings import PeerAddress, Settings, read_peers, settings_for_clients
 from zmqraft.errors import ConfigurationError
-from zmqraft.server.config.settings import PeerAddress, Settings, read_peers, settings_for_clients
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from zmqraft import constants
+from zmqraft.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
-from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 
 PEERS: list[Any] = [
     {"id": "a", "url": "tcp://127.0.0.1:9001", "pub": "tcp://127.0.0.1:9101", "www": "https://a.example:9201/"},
