@@ -1,12 +1,12 @@
 """A replicated SQLite database. Create a cluster, start a, b and c, and load an SQL dump:
 
     zmqraft init cluster 127.0.0.1:8047 127.0.0.1:8147 127.0.0.1:8247
-    zmqraft run -c cluster/cluster.yaml --state-machine replicated_sqlite:open_database a
+    zmqraft run -c cluster/cluster.yaml --state-machine replicated_sqlite:Database a
     python replicated_sqlite.py load cluster/cluster.yaml dump.sql
 
 Each statement is atomic:
 
-    with open_client("cluster/cluster.yaml") as client:
+    with ZmqRaftClient.from_config("cluster/cluster.yaml") as client:
         client.apply(statement("CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT UNIQUE)"))
         client.apply(statement("INSERT INTO users (name) VALUES (?) RETURNING id", "Ada"))  # b'[[1]]'
         client.query(statement("SELECT * FROM users"))  # b'[[1, "Ada"]]'
@@ -49,8 +49,6 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 from tempfile import TemporaryDirectory
 from typing import Any
-
-import yaml
 
 from zmqraft import CommandError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftClient
 from zmqraft.protocol import EntryBatch
@@ -173,7 +171,8 @@ def refuse(*_: object) -> None:
 
 
 class Database(StateMachineBase):
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, settings: Settings) -> None:
+        directory = settings.data.directory / "sqlite"
         self.path = directory / "database.sqlite"
         self.scratch = directory / "scratch"
         shutil.rmtree(self.scratch, ignore_errors=True)  # left over from a crash
@@ -281,17 +280,6 @@ class Database(StateMachineBase):
         self.writer.close()
 
 
-def open_database(settings: Settings) -> Database:
-    return Database(settings.data.directory / "sqlite")
-
-
-def open_client(config: str) -> ZmqRaftClient:
-    """Connect with the admin key that `zmqraft init` wrote."""
-    path = Path(config)
-    urls = [peer["url"] for peer in yaml.safe_load(path.read_bytes())["raft"]["peers"]]
-    return ZmqRaftClient(urls, keys=path.parent / "keys/admin", timeout=60)
-
-
 def serve_queries(path: str) -> None:
     """Answer each line of input with a line of JSON: the rows, or an error message. Exit if a query exceeds a limit."""
     if sys.platform == "linux":
@@ -312,7 +300,7 @@ def serve_queries(path: str) -> None:
 
 def load(config: str, dump: str) -> None:
     """Run an SQL script in a temporary database, and copy the outcome to the cluster. That is not atomic."""
-    with closing(sqlite3.connect("")) as source, open_client(config) as client:
+    with closing(sqlite3.connect("")) as source, ZmqRaftClient.from_config(config, timeout=60) as client:
         source.executescript(Path(dump).read_bytes().decode())
         pending = []
         for sql in source.iterdump():

@@ -216,8 +216,7 @@ def test_state_machine_in_production(pages: Pages) -> None:
     assert pages.start(run).readline().startswith("tcp://")
     for peer_id in "bc":
         pages.start(f"env ZMQRAFT_CONFIG=cluster/cluster.yaml ZMQRAFT_ID={peer_id} {sys.executable} work.py")
-    urls = re.findall(r"127\.0\.0\.1:\d+\?key=\w+", Path("cluster/cluster.yaml").read_text())
-    with ZmqRaftClient(urls, keys="cluster/keys/admin", timeout=WAIT_TIMEOUT_S) as client:
+    with ZmqRaftClient.from_config("cluster/cluster.yaml", timeout=WAIT_TIMEOUT_S) as client:
         assert client.apply(b"tea") == b"1"
 
         def works_as_leader(peer_id: str) -> bool:

@@ -116,7 +116,7 @@ def apply(database: Any, *updates: bytes) -> Any:
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[Any]:
-    with contextlib.closing(Database(tmp_path)) as opened:
+    with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path))) as opened:
         apply(opened, *SCHEMA)
         yield opened
 
@@ -169,15 +169,15 @@ def test_checksum_is_equal_for_equal_content(database: Any, tmp_path: Path) -> N
     assert re.fullmatch(b"[0-9a-f]{64}", expected)
     assert apply(database, statement("SELECT name FROM users")) == [b'[["Ada"]]']
 
-    with contextlib.closing(Database(tmp_path / "replayed")) as replayed:
+    with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path / "replayed"))) as replayed:
         # Moves the other tables to different pages.
         apply(replayed, statement("CREATE TABLE ballast AS SELECT zeroblob(100000)"))
         for update in [*SCHEMA, *ODD_TABLES, statement("DROP TABLE ballast")]:
             apply(replayed, update)
         assert apply(replayed, CHECKSUM) == [expected]
-    with contextlib.closing(Database(tmp_path / "replayed")) as restarted:
+    with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path / "replayed"))) as restarted:
         assert apply(restarted, CHECKSUM) == [expected]
-    with contextlib.closing(Database(tmp_path / "restored")) as restored:
+    with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path / "restored"))) as restored:
         restored.restore(mock.Mock(chunks=database.snapshot))
         assert apply(restored, CHECKSUM) == [expected]
 
@@ -271,7 +271,7 @@ def test_temporary_files_are_in_the_data_directory(database: Any, tmp_path: Path
     # SQLite deletes a temporary file as soon as it has opened it, and closes it at the commit.
     database.writer.set_trace_callback(lambda _: opened.update(deleted_files() - before))
     assert apply(database, statement("UPDATE large SET data = hex(data)")) == [b"[]"]
-    assert {file.parent for file in opened} == {tmp_path.resolve() / "scratch"}
+    assert {file.parent for file in opened} == {tmp_path.resolve() / "sqlite/scratch"}
 
 
 def test_damaged_file_is_not_a_result(database: Any, tmp_path: Path) -> None:
@@ -281,7 +281,10 @@ def test_damaged_file_is_not_a_result(database: Any, tmp_path: Path) -> None:
     with database.path.open("r+b") as file:
         file.seek((page - 1) * page_size)
         file.write(b"\xff" * page_size)
-    with contextlib.closing(Database(tmp_path)) as reopened, pytest.raises(sqlite3.DatabaseError, match="malformed"):
+    with (
+        contextlib.closing(Database(sqlite_peer.settings_in(tmp_path))) as reopened,
+        pytest.raises(sqlite3.DatabaseError, match="malformed"),
+    ):
         apply(reopened, statement("INSERT INTO users (name) VALUES ('Bob')"))
 
 
@@ -363,7 +366,7 @@ def test_life_cycle(tmp_path: Path) -> None:
         for name in "abc":
             start(name)
         run(*documented(f"python {SCRIPT} load"))
-        client = stack.enter_context(sqlite_peer.example.open_client(config))
+        client = stack.enter_context(ZmqRaftClient.from_config(config, timeout=WAIT_TIMEOUT_S))
         update("UPDATE Album SET price = 2 WHERE id = 3")
         with pytest.raises(CommandError, match=r"UNIQUE constraint failed: Album\.id"):
             client.apply(statement("INSERT INTO Album (id) VALUES (1)"))
@@ -403,7 +406,7 @@ def test_life_cycle(tmp_path: Path) -> None:
         run(*documented("zmqraft restore"))
         for name in "abd":
             start(name)
-        client = stack.enter_context(sqlite_peer.example.open_client(config))
+        client = stack.enter_context(ZmqRaftClient.from_config(config, timeout=WAIT_TIMEOUT_S))
         ((count,),) = json.loads(client.query(statement("SELECT count(*) FROM sales")))
         assert count >= sold_before
         plain.executemany("INSERT INTO sales VALUES (?)", zip(sold[:count]))
@@ -463,7 +466,7 @@ class SqliteCluster:
         wait_for(lambda: all(self.log_info(name).first_index > index for name in names), "a compaction")
 
     def dump(self, name: str) -> list[Any]:
-        with contextlib.closing(sqlite3.connect(self._directory / name / "database.sqlite")) as connection:
+        with contextlib.closing(sqlite3.connect(self._directory / name / "sqlite/database.sqlite")) as connection:
             assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
             return connection.execute("SELECT rowid, * FROM writes").fetchall()
 

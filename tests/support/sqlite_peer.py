@@ -24,6 +24,11 @@ with mock.patch.object(sys, "path", [str(Path(__file__).parents[2] / "examples")
     example: Any = importlib.import_module("replicated_sqlite")
 
 
+def settings_in(directory: Path) -> Settings:
+    """Return the argument for a database in the subdirectory ``sqlite``."""
+    return Settings.from_mapping({"id": "a", "peers": [["a", "127.0.0.1"]], "data": {"path": str(directory)}})
+
+
 def reach(point: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         if Path(f"freeze-{sys.argv[1]}").read_text() == point:
@@ -78,7 +83,7 @@ def main(me: str, *ports: str) -> None:
     peers = [{"id": name, "url": f"tcp://127.0.0.1:{port}"} for name, port in zip("abc", ports, strict=True)]
     data = {"path": f"log-{me}", "compact": {"afterEntries": 5}}
     settings = Settings.from_mapping({"id": me, "secret": "sqlite", "peers": peers, "data": data})
-    with build_peer(settings, state_machine=lambda _: Database(Path(me))) as peer:
+    with build_peer(settings, state_machine=lambda _: Database(settings_in(Path(me)))) as peer:
         print(peer.url, flush=True)
         peer.wait_closed()
     sys.exit(f"stopped: {peer.error!r}")

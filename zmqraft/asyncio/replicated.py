@@ -11,15 +11,14 @@ import asyncio
 import contextlib
 import math
 import os
-import signal
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Coroutine
 from datetime import timedelta
-from threading import current_thread, main_thread
-from types import FrameType
-from typing import Any, Final, ParamSpec, Self, TypeVar
+from functools import partial
+from typing import Any, ParamSpec, Self, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
+from zmqraft.asyncio.lifespan import cancel_on_signal, shut_down_server
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import as_seconds, check_timeout
@@ -42,53 +41,6 @@ async def _close_channel(channel: Channel) -> None:
         await driver.close_with(channel.close)
     else:
         channel.close()
-
-
-#: For each peer that is starting in the main thread, the future for which its `Peer.start` waits.
-_starting: Final[set[asyncio.Future[None]]] = set()
-#: The application's SIGINT and SIGTERM handlers, saved while peers are starting.
-_handlers: Final[dict[int, Callable[[int, FrameType | None], object]]] = {}
-
-
-def _handle_signal(number: int, frame: FrameType | None) -> None:
-    """End the wait of all starting peers, and then call the application's own handler."""
-    for future in _starting:
-        future.get_loop().call_soon_threadsafe(future.cancel)
-    application_handler = _handlers[number]
-    application_handler(number, frame)
-
-
-def _install_handlers() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM):
-        handler = signal.getsignal(number)
-        if callable(handler):  # Without a handler, the signal terminates the process anyway, or is ignored.
-            _handlers[number] = handler
-            signal.signal(number, _handle_signal)
-
-
-def _restore_handlers() -> None:
-    for number, handler in _handlers.items():
-        if signal.getsignal(number) is _handle_signal:  # Keep a handler that the application has set meanwhile.
-            signal.signal(number, handler)
-    _handlers.clear()
-
-
-@contextlib.contextmanager
-def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
-    """Cancel a future on SIGINT or SIGTERM, before the application's handler runs."""
-    if current_thread() is not main_thread():
-        yield  # only the main thread can handle signals
-        return
-    is_first = not _starting
-    _starting.add(future)
-    try:
-        if is_first:
-            _install_handlers()
-        yield
-    finally:
-        _starting.remove(future)
-        if not _starting:
-            _restore_handlers()
 
 
 class Peer(PeerBase, Locking):
@@ -143,7 +95,7 @@ class Peer(PeerBase, Locking):
         """
         ready = asyncio.wrap_future(self._node.started)
         try:
-            with _cancel_on_signal(ready):
+            with cancel_on_signal(ready):
                 await asyncio.wait([ready], timeout=None if seconds == math.inf else seconds)
             if not ready.done():
                 raise self._channel.start_timeout_error(seconds)
@@ -172,14 +124,8 @@ class Peer(PeerBase, Locking):
         """
         async with self:
             self._channel.check()  # The peer may have failed already, before the callback is registered.
-            self.on("error", self._shut_down_server)
+            self.on("error", partial(shut_down_server, self.id))
             yield
-
-    def _shut_down_server(self, error: Exception) -> None:
-        # Send SIGTERM only if it has a handler, as in a server. It would kill any other process, such as a test runner.
-        if callable(signal.getsignal(signal.SIGTERM)):
-            logger.critical("%s: shutting down the server, because %s", self.id, error)
-            os.kill(os.getpid(), signal.SIGTERM)
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""

@@ -15,7 +15,7 @@ from zmqraft.cli.output import notice
 from zmqraft.config.settings import CLIENT_KEY
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME
-from zmqraft.protocol.url import parse_url, with_key
+from zmqraft.protocol.url import host_and_port, parse_url, with_key
 
 _TEMPLATE = """\
 raft:
@@ -35,6 +35,7 @@ _SPARES = """\
 """
 #: The valid IDs. They are restricted because an ID is also the name of a key file and of a data directory.
 _ID = re.compile(r"\w[\w.-]*")
+_PORT = click.IntRange(1, 65535)
 
 
 @click.command()
@@ -49,18 +50,38 @@ _ID = re.compile(r"\w[\w.-]*")
     metavar="DIR",
     help="Where the peers store their data.  [default: DIRECTORY/data]",
 )
-def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], data_dir: Path | None) -> None:
+@click.option("--pub", type=_PORT, metavar="PORT", help="The first peer's port for publishing the log to subscribers.")
+@click.option(
+    "--www",
+    type=_PORT,
+    metavar="PORT",
+    help="The first peer's port for health checks, metrics and the dashboard, which have no authentication.",
+)
+def init(
+    directory: Path,
+    addresses: tuple[str, ...],
+    spares: tuple[str, ...],
+    data_dir: Path | None,
+    pub: int | None,
+    www: int | None,
+) -> None:
     """Create the configuration and keys of a new cluster.
 
     Writes DIRECTORY/cluster.yaml, a key for each peer, and an admin key. By default, the peers are named a, b, c and
     so on, in the order of their addresses. All connections are encrypted.
 
-    Example: zmqraft init cluster 10.0.0.1:8047 10.0.0.2:8047 10.0.0.3:8047
+    For --pub and --www, the other peers keep the same distance from their own port: with the addresses :8047 and
+    :8147, --www 8050 gives 8050 and 8150.
+
+    Example: zmqraft init cluster 10.0.0.1:8047 10.0.0.2:8047 10.0.0.3:8047 --www 8050
     """
     peers = [_parse_peer(position, text) for position, text in enumerate(addresses + spares)]
     ids = [name for name, _ in peers]
     urls = [url for _, url in peers]
-    for values, kind in ((ids, "ID"), (urls, "address")):
+    pub_urls = _moved(urls, pub)
+    www_urls = _moved(urls, www)
+    all_urls = [*urls, *pub_urls.values(), *www_urls.values()]
+    for values, kind in ((ids, "ID"), (all_urls, "address")):
         for value in values:
             if values.count(value) > 1:
                 raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")
@@ -72,10 +93,14 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
     lines = []
     for name, url in peers:
         public_key = create_key(keys / name, role="peer")
+        fields = {"id": name, "url": with_key(url, public_key)}
+        if pub_urls:
+            fields["pub"] = pub_urls[url]
+        if www_urls:
+            fields["www"] = www_urls[url].replace("tcp://", "http://")
         # A JSON string is valid YAML.
-        quoted_id = json.dumps(name)
-        quoted_url = json.dumps(with_key(url, public_key))
-        lines.append(f"    - {{id: {quoted_id}, url: {quoted_url}}}")
+        text = ", ".join(f"{field}: {json.dumps(value)}" for field, value in fields.items())
+        lines.append(f"    - {{{text}}}")
     listed = "\n".join(lines[: len(addresses)])
     spare_section = ""
     if spares:
@@ -95,6 +120,18 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
         f"Or standalone: zmqraft run -c {config} --object MODULE:CLASS {first}\n"
         "For a state machine, use ZmqRaft.from_config or --state-machine."
     )
+
+
+def _moved(urls: list[str], first_port: int | None) -> dict[str, str]:
+    """Map each URL to one whose port is moved by the same distance, so that the first has ``first_port``."""
+    if first_port is None:
+        return {}
+    _, old_first_port = host_and_port(urls[0])
+    moved = {}
+    for url in urls:
+        prefix, _, port = url.rpartition(":")
+        moved[url] = parse_url(f"{prefix}:{int(port) + first_port - old_first_port}")
+    return moved
 
 
 def _parse_peer(position: int, text: str) -> tuple[str, str]:

@@ -10,7 +10,7 @@ import contextlib
 import importlib
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -48,6 +48,14 @@ def load_for_clients(
     """Return the peers, the secret and the key path from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
         return settings_for_clients(mapping)
+
+
+def client_arguments(
+    loaded: tuple[Iterable[PeerAddress], bytes, str | None], keys: str | Path | None = None
+) -> dict[str, Any]:
+    """Turn the result of `load_for_clients` into the arguments of a client. ``keys`` takes priority."""
+    peers, secret, default_keys = loaded
+    return {"peers": {peer.id: peer.url for peer in peers}, "secret": secret, "keys": keys or default_keys}
 
 
 def load_peers(path: str | Path, name: str, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:

@@ -44,8 +44,11 @@ _WAIT_TENTHS_MAX: Final = 0xFFFF
 
 def failure(kind: type[CommandError | RequestError], message: str) -> Result:
     """Return the result that raises an error in the caller."""
+    if len(message) > _MESSAGE_SIZE_MAX:
+        note = f"... (cut from {len(message)} characters)"
+        message = message[: _MESSAGE_SIZE_MAX - len(note)] + note
     # Replace lone surrogates, which MessagePack cannot encode.
-    text = message[:_MESSAGE_SIZE_MAX].encode(errors="replace").decode()
+    text = message.encode(errors="replace").decode()
     return _ERRORS.index(kind), text
 
 

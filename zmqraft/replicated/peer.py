@@ -22,6 +22,7 @@ from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,
+    client_arguments,
     env_for_clients,
     load_for_clients,
     load_settings,
@@ -36,7 +37,6 @@ from zmqraft.replicated.caller.calls import (
     Callee,
     CallerBase,
     check_not_in_command,
-    client_arguments,
     client_options,
     timeout_seconds,
 )

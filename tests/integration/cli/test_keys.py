@@ -79,6 +79,20 @@ def test_spare_joins_and_leaves_by_id(tmp_path: Path) -> None:
             assert change("remove") == ["web-0", "web-1"]
 
 
+def test_init_writes_pub_and_www(tmp_path: Path) -> None:
+    addresses = ("127.0.0.1:8047", "127.0.0.1:8147", "--spare", "[::1]")
+    assert_fails_in_one_line(run_command("init", tmp_path, *addresses, "--pub", "8147"), "8147 is listed twice")
+    assert_fails_in_one_line(run_command("init", tmp_path, *addresses, "--www", "65500"), "65600")
+    assert run_command("init", tmp_path, *addresses, "--pub", "8048", "--www", "8050").returncode == 0
+    settings = load_settings(tmp_path / "cluster.yaml", id="b")
+    assert [(peer.pub, peer.www) for peer in settings.known_peers] == [
+        ("tcp://127.0.0.1:8048", "http://127.0.0.1:8050"),
+        ("tcp://127.0.0.1:8148", "http://127.0.0.1:8150"),
+        ("tcp://[::1]:8048", "http://[::1]:8050"),
+    ]
+    assert settings.webmonitor.enable
+
+
 def test_only_client_keys_are_authorized(tmp_path: Path) -> None:
     """Peer keys are in the cluster configuration instead."""
     keys = tmp_path / "keys"

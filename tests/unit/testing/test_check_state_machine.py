@@ -7,6 +7,7 @@ import json
 import random
 import time
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import zmqraft.asyncio
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.errors import CommandError
 from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.server import DataSettings, Settings
 from zmqraft.testing import check_state_machine
 
 UPDATES = [b"tea", b"milk", b"?", b"tea", b"jam", b"tea"]
@@ -46,8 +48,8 @@ class Basket(StateMachineBase):
 class Stored(Basket):
     last_applied = 0
 
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / "basket"
+    def __init__(self, settings: Settings) -> None:
+        self.path = settings.data.directory / "basket"
         self.last_applied, self.items = json.loads(self.path.read_text()) if self.path.exists() else (0, [])
 
     def apply_entries(self, entries: EntryBatch, term: int) -> Any:
@@ -223,8 +225,8 @@ DEFECTS = {
 @pytest.mark.parametrize("machine", DEFECTS)
 def test_names_the_defect(machine: Any) -> None:
     # A local function saves the time of starting a process.
-    def factory(path: Path) -> Any:
-        return machine(path) if issubclass(machine, Stored) else machine()
+    def factory(settings: Settings) -> Any:
+        return machine(settings) if issubclass(machine, Stored) else machine()
 
     with pytest.raises(AssertionError, match=f"^{DEFECTS[machine]}"):
         check_state_machine(factory, UPDATES, queries=[b""])
@@ -253,8 +255,13 @@ def test_query_may_need_the_last_update() -> None:
 
 
 def test_refuses_shared_storage(tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match="has last_applied 7, not 0; give the factory one parameter"):
-        check_state_machine(lambda: Stored(tmp_path), UPDATES)
+    with pytest.raises(AssertionError, match="has last_applied 7, not 0; give the factory a parameter"):
+        check_state_machine(lambda settings: Stored(replace(settings, data=DataSettings(tmp_path))), UPDATES)
+
+
+def test_refuses_an_instance() -> None:
+    with pytest.raises(TypeError, match="pass its class or a factory"):
+        check_state_machine(Basket(), UPDATES)  # type: ignore[arg-type]
 
 
 def test_refuses_to_check_nothing() -> None:

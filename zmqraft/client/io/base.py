@@ -14,7 +14,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar, TypeVar, Unpack, cast
+from pathlib import Path
+from typing import Any, ClassVar, Self, TypeVar, Unpack, cast
 
 from zmqraft.client.arguments import (
     ClientKeywords,
@@ -41,6 +42,7 @@ from zmqraft.client.session.requests import (
     update_request,
 )
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
+from zmqraft.config.loading import NAMESPACE_DEFAULT, client_arguments, env_for_clients, load_for_clients
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
@@ -262,6 +264,44 @@ class ClusterClientBase(LogClientBase):
     """Base class of the blocking and asyncio `ZmqRaftClient`."""
 
     _follows_leader = True
+
+    @classmethod
+    def from_config(cls, path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **keywords: Any) -> Self:
+        """Create a client or subscriber from the configuration file of the cluster.
+
+        Args:
+            path: A YAML, JSON, HJSON or TOML file, such as the one that ``zmqraft init`` writes.
+            namespace: The top-level key that contains the settings.
+            **keywords: As for the constructor. The default of ``keys`` is the same as for the ``zmqraft`` command: the
+                file ``admin`` in the key directory, or else the key of a local peer.
+
+        Returns:
+            A client that has the addresses and the credentials of that file.
+
+        Raises:
+            ConfigurationError: The file is unreadable or invalid, or its parser is not installed.
+        """
+        return cls._from_arguments(client_arguments(load_for_clients(path, namespace=namespace)) | keywords)
+
+    @classmethod
+    def from_env(cls, **keywords: Any) -> Self:
+        """Create a client or subscriber from the environment variables of `zmqraft.Client.from_env`.
+
+        Args:
+            **keywords: As for the constructor.
+
+        Returns:
+            A client that has the addresses and the credentials of those variables.
+
+        Raises:
+            ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
+        """
+        return cls._from_arguments(client_arguments(env_for_clients()) | keywords)
+
+    @classmethod
+    def _from_arguments(cls, arguments: dict[str, Any]) -> Self:
+        urls = arguments.pop("peers")
+        return cls(urls, **arguments)
 
     @property
     def leader_url(self) -> str | None:

@@ -1,4 +1,4 @@
-"""The configuration file that `Peer.local` and `ZmqRaft.local` generate, through which other processes find the peer."""
+"""The configuration file of `Peer.local` and `ZmqRaft.local`, through which other processes find that peer."""
 
 from __future__ import annotations
 

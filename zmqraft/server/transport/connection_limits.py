@@ -128,7 +128,8 @@ _listeners: list[_Listener] = []
 _authenticated: dict[tuple[int, _Address | None], _Authenticated] = {}
 #: Stops the memory watchdog, which runs while there are listeners.
 _stop_watchdog = threading.Event()
-#: Protects changes of `_listeners` and `_stop_watchdog`.
+_watchdog: threading.Thread
+#: Protects changes of `_listeners` and of the watchdog.
 _lock = threading.Lock()
 #: A separate random generator, because the application may have seeded the global generator.
 _random = random.Random()
@@ -146,7 +147,7 @@ def track_listener(
         on_growth: Called in the watchdog thread when memory use has grown by half the maximum message size. It should
             schedule `disconnect_oversized`.
     """
-    global _stop_watchdog
+    global _stop_watchdog, _watchdog
     endpoint = listener.getsockopt(zmq.LAST_ENDPOINT)
     frame_size_max = listener.getsockopt(zmq.MAXMSGSIZE)
     assert isinstance(endpoint, bytes)
@@ -160,7 +161,10 @@ def track_listener(
         _listeners.append(tracked)
         if len(_listeners) == 1:
             _stop_watchdog = threading.Event()
-            threading.Thread(target=_watch_memory, args=(_stop_watchdog,), name="zmqraft watchdog", daemon=True).start()
+            _watchdog = threading.Thread(
+                target=_watch_memory, args=[_stop_watchdog], name="zmqraft watchdog", daemon=True
+            )
+            _watchdog.start()
     try:
         yield
     finally:
@@ -168,8 +172,11 @@ def track_listener(
             # In a forked child, `_close_inherited` has already emptied the list.
             if tracked in _listeners:
                 _listeners.remove(tracked)
-            if not _listeners:
+            stopping = None if _listeners else _watchdog
+            if stopping is not None:
                 _stop_watchdog.set()
+        if stopping is not None:
+            stopping.join()
 
 
 def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:

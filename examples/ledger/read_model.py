@@ -1,0 +1,42 @@
+"""Keeps a copy of the balances in SQLite: `python read_model.py balances.db`. Each run resumes where the last ended."""
+
+import asyncio
+import sqlite3
+import sys
+from contextlib import closing
+
+from msgspec.json import decode, encode
+
+from messages import GetPostings, Posting
+from zmqraft.asyncio import ZmqRaftClient
+
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, balance INTEGER);
+CREATE TABLE IF NOT EXISTS progress AS SELECT 0 AS position;
+"""
+ADVANCE = "UPDATE progress SET position = ? WHERE position = ?"
+ADD = "INSERT INTO balances VALUES (?, ?) ON CONFLICT (account) DO UPDATE SET balance = balance + excluded.balance"
+
+
+async def catch_up(client: ZmqRaftClient, database: sqlite3.Connection) -> None:
+    database.executescript(SCHEMA)
+    while True:
+        (position,) = database.execute("SELECT position FROM progress").fetchone()
+        postings = decode(await client.query(encode(GetPostings(position))) or b"", type=list[Posting])
+        if not postings:
+            return
+        with database:  # the position and the balances, in one transaction
+            if database.execute(ADVANCE, [postings[-1].number, position]).rowcount:  # unless another process was faster
+                database.executemany(ADD, (change for posting in postings for change in posting.changes.items()))
+
+
+async def main(path: str) -> None:
+    with closing(sqlite3.connect(path)) as database:
+        async with ZmqRaftClient.from_env() as client:
+            while True:
+                await catch_up(client, database)
+                await asyncio.sleep(0.2)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))

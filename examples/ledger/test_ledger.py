@@ -1,0 +1,107 @@
+"""Run these with `pytest`. They need no running cluster."""
+
+import asyncio
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+from fastapi.testclient import TestClient
+from msgspec.json import encode
+
+from api import create_app
+from ledger import KEY_TTL, Ledger
+from messages import (
+    Checksum,
+    Command,
+    Deposit,
+    GetBalance,
+    InsufficientFunds,
+    KeyReused,
+    Posting,
+    Request,
+    Transfer,
+    Withdrawal,
+)
+from read_model import catch_up
+from zmqraft import CommandError, LogEntry
+from zmqraft.asyncio import ZmqRaft, ZmqRaftClient
+from zmqraft.testing import LocalCluster, check_state_machine
+
+CHECKSUM = encode(Checksum())
+
+
+class LedgerWithoutWithdrawals(Ledger):
+    """Stands in for the previous release."""
+
+    def apply(self, entry: LogEntry) -> bytes:
+        if b'"Withdrawal"' in entry.data:
+            raise CommandError("malformed entry")
+        return super().apply(entry)
+
+
+def request(key: str, command: Command, time: float = 0) -> bytes:
+    return encode(Request(key, time, command))
+
+
+def read_model(cluster: LocalCluster, path: Path) -> dict[str, int]:
+    """Run the read model until it has caught up, and return its balances."""
+
+    async def run() -> dict[str, int]:
+        with closing(sqlite3.connect(path)) as database:
+            async with ZmqRaftClient.from_config(cluster.config) as client:
+                await catch_up(client, database)
+            return dict(database.execute("SELECT account, balance FROM balances"))
+
+    return asyncio.run(run())
+
+
+def test_rules_are_deterministic() -> None:
+    expected = [
+        (request("1", Deposit("ada", 100)), Posting(1, {"ada": 100})),
+        (request("2", Transfer("ada", "bob", 500)), InsufficientFunds(100)),
+        (request("1", Deposit("ada", 100), time=KEY_TTL - 1), Posting(1, {"ada": 100})),
+        (request("1", Deposit("ada", 7)), KeyReused()),
+        (request("1", Deposit("ada", 7), time=KEY_TTL), Posting(2, {"ada": 7})),
+    ]
+    updates = [update for update, _ in expected]
+    *results, malformed, _ = check_state_machine(Ledger, [*updates, request("3", Deposit("ada", -1)), CHECKSUM])
+    assert results == [encode(result) for _, result in expected]
+    assert isinstance(malformed, CommandError)
+
+
+def test_http(tmp_path: Path) -> None:
+    with TestClient(create_app(ZmqRaft.local(Ledger, tmp_path))) as http:
+        for _ in range(2):
+            assert http.post("/deposits?target=ada&amount=70", headers={"Idempotency-Key": "1"}).status_code == 201
+        response = http.post("/withdrawals?source=ada&amount=500", headers={"Idempotency-Key": "2"})
+        assert (response.status_code, response.json()["balance"]) == (409, 70)
+        assert http.get("/balances/ada").json() == 70
+
+
+def test_leader_crashes_under_load(tmp_path: Path) -> None:
+    with LocalCluster(Ledger) as cluster, ThreadPoolExecutor(8) as pool:
+        client = cluster.client()
+        client.apply(request("deposit", Deposit("ada", 900)))
+        futures = [pool.submit(client.apply, request(str(n), Transfer("ada", "bob", 1))) for n in range(1000)]
+        futures[100].result()
+        leader_id = cluster.leader().id
+        cluster.crash(leader_id)
+        results = [future.result() for future in futures]
+        assert results.count(encode(InsufficientFunds(0))) == 100
+        assert cluster.restart(leader_id).query(encode(GetBalance("bob"))) == b"900"
+        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 0, "bob": 900}
+        client.apply(CHECKSUM)  # leaving the cluster compares all results, and thus the whole states
+
+
+def test_deploy_adds_a_command(tmp_path: Path) -> None:
+    with LocalCluster(LedgerWithoutWithdrawals) as cluster:
+        client = cluster.client()
+        for peer_id in cluster.peers:
+            client.apply(request(peer_id, Deposit("ada", 100)))
+            cluster.restart(peer_id, Ledger)
+        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 300}
+        client.apply(request("accepted", Withdrawal("ada", 230)))
+        client.apply(request("rejected", Withdrawal("ada", 500)))
+        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 70}
+        client.apply(CHECKSUM)

@@ -1,0 +1,162 @@
+"""`LocalCluster`, the test cluster for state machines."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmqraft.asyncio
+from support.process import run_python
+from zmqraft import ClosedError, CommandError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftSubscriber
+from zmqraft.protocol.url import host_and_port
+from zmqraft.testing import LocalCluster
+
+
+class Total(StateMachineBase):
+    def __init__(self) -> None:
+        self.total = 0
+        self.is_closed = False
+
+    def apply(self, entry: LogEntry) -> bytes:
+        self.total += int(entry.data)
+        return self.snapshot()
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.total
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.total = int(b"".join(snapshot.chunks()))
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class AsyncTotal(zmqraft.asyncio.StateMachineBase):
+    def __init__(self) -> None:
+        self.total = 0
+        self.is_closed = False
+
+    async def apply(self, entry: LogEntry) -> bytes:
+        await asyncio.sleep(0)
+        self.total += int(entry.data)
+        return b"%d" % self.total
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Rejecting(Total):
+    def apply(self, entry: LogEntry) -> bytes:
+        raise CommandError(f"rejected by {id(self)}")
+
+
+@pytest.mark.parametrize("machine", [Total, AsyncTotal])
+def test_crash_and_restart(machine: Any, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "zmqraft")
+    with LocalCluster(machine) as cluster:
+        client = cluster.client()
+        assert client.apply(b"1") == b"1"
+        leader = cluster.leader()
+        cluster.crash(leader.id)
+        assert (leader.state, cluster.machines[leader.id].is_closed) == ("failed", True)
+        assert client.apply(b"2") == b"3"
+        assert cluster.leader().id != leader.id
+        assert "transfer" not in caplog.text
+        cluster.restart(leader.id)
+        assert [each.total for each in cluster.machines.values()] == [3, 3, 3]
+    assert client.closed
+    assert not cluster.config.parent.exists()
+
+
+@pytest.mark.slow
+def test_leaves_no_thread(tmp_path: Path) -> None:
+    """Only pyzmq's process-wide garbage collector stays. Another process shows that no earlier test hides a thread."""
+    done = run_python(
+        """
+import threading, zmqraft.asyncio, zmqraft.testing
+class Echo(zmqraft.asyncio.StateMachineBase):
+    async def apply(self, entry): return entry.data
+with zmqraft.testing.LocalCluster(Echo) as cluster:
+    cluster.client().apply(b"1")
+    cluster.leader().apply(b"2")
+    cluster.crash("a")
+    cluster.restart("a")
+print([thread.name for thread in threading.enumerate() if type(thread).__name__ != "GarbageCollectorThread"])
+""",
+        tmp_path,
+    )
+    assert done.stdout == "['MainThread']\n", done.stderr
+
+
+def test_names_the_first_different_result() -> None:
+    def factory(settings: Settings) -> Total:
+        return Rejecting() if settings.id == "c" else Total()
+
+    message = r"diverged: for entry \d+, a returned b'1', but c returned CommandError\('rejected"
+    with pytest.raises(AssertionError, match=message), LocalCluster(factory) as cluster:
+        cluster.peers["a"].apply(b"1")
+
+
+def test_compares_a_replay_with_the_old_code() -> None:
+    def deploy() -> None:
+        with LocalCluster(Total, 1) as cluster:
+            cluster.client().apply(b"1")
+            cluster.restart("a", Rejecting)
+
+    with pytest.raises(AssertionError, match="a returned b'1', but a after a restart returned CommandError"):
+        deploy()
+
+
+def test_texts_of_errors_may_differ() -> None:
+    with LocalCluster(Rejecting) as cluster, pytest.raises(CommandError):
+        cluster.client().apply(b"1")
+
+
+def test_reports_a_failed_peer() -> None:
+    def fail() -> None:
+        with LocalCluster(Total, 1) as cluster:
+            with pytest.raises(ClosedError):
+                cluster.peers["a"].apply(b"not a number")
+            cluster.peers["a"].wait_closed()
+
+    with pytest.raises(AssertionError, match=r"peer a has failed: .*invalid literal"):
+        fail()
+
+
+def test_ends_without_a_majority_and_keeps_its_ports() -> None:
+    with LocalCluster(Total) as cluster:
+        cluster.client().apply(b"1")
+        cluster.wait_applied()
+        cluster.peers["a"].compact().result()
+        for peer_id in "abc":
+            cluster.crash(peer_id)
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(host_and_port(cluster.peers["a"].url))
+        cluster.restart("a")
+
+
+def test_does_not_wait_for_a_removed_member() -> None:
+    with LocalCluster(Total) as cluster:
+        cluster.client().remove_member("c")
+        assert cluster.leader().id != "c"
+        cluster.client().apply(b"1")
+
+
+def test_refuses_a_shared_state_machine() -> None:
+    shared = Total()
+    with pytest.raises(TypeError, match="pass its class or a factory"):
+        LocalCluster(shared)  # type: ignore[arg-type]
+    with pytest.raises(zmqraft.ConfigurationError, match="has reused one"), LocalCluster(lambda: shared):
+        pass
+
+
+def test_settings_and_subscribers() -> None:
+    with LocalCluster(None, 1, settings={"maxLogEntryDataSize": 2000}) as cluster:
+        assert cluster.leader().settings.max_log_entry_data_size == 2000
+        index = cluster.client().request_update(None, b"tea")
+        with ZmqRaftSubscriber.from_config(cluster.config, last_index=index - 1) as subscriber:
+            assert subscriber.get().data == b"tea"

@@ -1,0 +1,272 @@
+"""A cluster of real peers in the test's process. It uses no hooks, so it runs exactly the code of production."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import secrets
+import socket
+import string
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self, TypeVar
+
+from zmqraft.asyncio.peer import for_threaded_peer
+from zmqraft.client import ZmqRaftClient
+from zmqraft.client.arguments import check_timeout
+from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings
+from zmqraft.config.settings import Settings
+from zmqraft.errors import ClosedError, ConfigurationError, PeerFailedError
+from zmqraft.protocol.results import encode_for_digest, to_outcomes
+from zmqraft.server.host.results import ResultCache
+from zmqraft.server.monitor.source import catch_up_error
+from zmqraft.server.runtime.parts import machine_factory, make_state_machine, open_log, open_persistence
+from zmqraft.server.runtime.peer import ZmqRaft, local_updates_of, peer_from_factories
+from zmqraft.testing.machines import Factory, background_loop, check_factory
+
+#: Seconds between two checks of a condition.
+_POLL_INTERVAL: Final = 0.01
+#: Seconds for which one check may wait for a peer to catch up.
+_CHECK_TIMEOUT: Final = 1.0
+
+_T = TypeVar("_T")
+
+
+class _Run(NamedTuple):
+    """What one peer has returned between a start and a stop."""
+
+    name: str
+    results: ResultCache
+
+
+class LocalCluster:
+    """Runs a state machine on real peers in this process, with free ports and a temporary directory.
+
+    Use it as a context manager::
+
+        with LocalCluster(Words) as cluster:
+            client = cluster.client()
+            client.apply(b"tea")
+            cluster.crash(cluster.leader().id)
+            assert client.apply(b"tea") == b"2"
+
+    Entering waits until the cluster is ready. Leaving calls `wait_applied` if a majority is running, compares the
+    results of all peers, including those from before a restart, and closes everything. Only results are compared, so
+    apply an update that reveals the whole state. There are no partitions and no disk faults.
+
+    All methods block. An asyncio state machine runs in an event loop that belongs to the cluster, so an asyncio test
+    can use this class too, with clients from `config`.
+
+    Args:
+        state_machine: The class of a blocking or asyncio state machine, or a factory as for `~zmqraft.ZmqRaft`. None
+            runs a plain log.
+        size: The number of peers. Their ids are "a", "b", "c" and so on.
+        settings: Further keys of the configuration file, such as ``{"electionTimeoutMin": 2000}``.
+        timeout: The time limit of each wait, and the default of each `client`, in seconds.
+
+    Attributes:
+        config: The `~pathlib.Path` of the configuration file, for ``from_config`` and the ``zmqraft`` command.
+        peers: The latest `~zmqraft.ZmqRaft` for each id. It may have crashed.
+        machines: The state machine of each of those peers.
+
+    Raises:
+        AssertionError: The replicas have diverged, a peer has failed, or a wait has timed out.
+        ConfigurationError: A setting is invalid, or the factory has returned the same state machine twice.
+        TypeError: ``state_machine`` is an instance.
+        ValueError: ``size`` is not between 1 and 26.
+    """
+
+    config: Path
+
+    def __init__(
+        self,
+        state_machine: Factory | None,
+        size: int = 3,
+        *,
+        settings: Mapping[str, Any] | None = None,
+        timeout: float = 60,
+    ) -> None:
+        if state_machine is not None:
+            check_factory(state_machine)
+        if not 1 <= size <= len(string.ascii_lowercase):
+            raise ValueError(f"size must be between 1 and {len(string.ascii_lowercase)}, not {size}")
+        self.peers: dict[str, ZmqRaft] = {}
+        self.machines: dict[str, Any] = {}
+        self._factories = dict.fromkeys(string.ascii_lowercase[:size], state_machine or make_state_machine)
+        self._settings = settings or {}
+        self._timeout = check_timeout(timeout)
+        self._resources = contextlib.ExitStack()
+        self._clients = contextlib.ExitStack()
+        self._crashed: set[str] = set()
+        self._runs: list[_Run] = []
+
+    def __enter__(self) -> Self:
+        if self.peers:
+            raise ClosedError("this cluster was already started; create a new one")
+        with contextlib.ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqraft-")))
+            peers = [{"id": each, "url": _reserve(stack), "pub": _reserve(stack)} for each in self._factories]
+            data = {**self._settings.get("data", {}), "path": str(directory), "appendIdToPath": True}
+            section = {"secret": secrets.token_hex(16), **self._settings, "peers": peers, "data": data}
+            self.config = directory / "cluster.json"
+            self.config.write_text(json.dumps({NAMESPACE_DEFAULT: section}), encoding="utf-8")
+            self._loop: asyncio.AbstractEventLoop = stack.enter_context(background_loop())
+            stack.callback(self._close_peers)
+            stack.enter_context(self._clients)
+            for peer_id in self._factories:
+                self._start(peer_id)
+            self.wait_applied()
+            self._resources = stack.pop_all()
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        with self._resources:
+            if error_type is None:
+                if self._has_majority():
+                    self.wait_applied()
+                self._compare()
+
+    def leader(self) -> ZmqRaft:
+        """Wait until all running members follow the same leader, and return it."""
+        return self._wait("a leader", self._agreed_leader)
+
+    def client(self) -> ZmqRaftClient:
+        """Return a new client, which the cluster closes."""
+        return self._clients.enter_context(ZmqRaftClient.from_config(self.config, timeout=self._timeout))
+
+    def crash(self, peer_id: str) -> None:
+        """Stop a peer with an exception, so that it neither hands over the leadership nor sends its last replies.
+
+        Unlike with ``kill -9``, the state machine finishes its current method, and its ``close`` runs. If the peer has
+        already failed, this only marks the failure as expected.
+
+        Args:
+            peer_id: The id of the peer.
+        """
+
+        def fail() -> None:
+            raise PeerFailedError("the test has crashed this peer")
+
+        peer = self.peers[peer_id]
+        self._crashed.add(peer_id)
+        peer.call_soon(fail)
+        self._wait(f"peer {peer_id} to stop", lambda: peer.wait_closed(_POLL_INTERVAL))
+
+    def restart(self, peer_id: str, state_machine: Factory | None = None) -> ZmqRaft:
+        """Start a peer again with its data. If it is running, close it first, as a deploy does.
+
+        Args:
+            peer_id: The id of the peer.
+            state_machine: Other code, which the peer runs from now on.
+
+        Returns:
+            The new peer. If a majority is running, all of its peers have caught up.
+        """
+        if state_machine is not None:
+            check_factory(state_machine)
+            self._factories[peer_id] = state_machine
+        self.peers[peer_id].close()
+        self._start(peer_id)
+        self._crashed.discard(peer_id)
+        if self._has_majority():
+            self.wait_applied()
+        return self.peers[peer_id]
+
+    def wait_applied(self) -> None:
+        """Wait until all running members have applied every entry that was committed before this call."""
+
+        def have_applied() -> bool:
+            members = self._running_members()
+            return bool(members) and not any(catch_up_error(peer, _CHECK_TIMEOUT) for peer in members)
+
+        self._wait("all running members to catch up", have_applied)
+
+    def _start(self, peer_id: str) -> None:
+        def create(settings: Settings) -> object:
+            machine = machine_factory(self._factories[peer_id])(settings)
+            if any(machine is other for other in self.machines.values()):
+                raise ConfigurationError("each replica needs its own state machine, but the factory has reused one")
+            self.machines[peer_id] = machine
+            return for_threaded_peer(machine, lambda: self._loop)
+
+        settings = load_settings(self.config, id=peer_id)
+        peer = peer_from_factories(ZmqRaft, settings, create, open_persistence, open_log)
+        self.peers[peer_id] = peer
+        peer.start()
+        is_restart = any(run.name == peer_id for run in self._runs)
+        name = f"{peer_id} after a restart" if is_restart else peer_id
+        self._runs.append(_Run(name, local_updates_of(peer).results))
+
+    def _close_peers(self) -> None:
+        # Close the leader last, which spares it a handover.
+        for peer in sorted(self.peers.values(), key=lambda peer: peer.state == "leader"):
+            peer.close()
+
+    def _running_members(self) -> list[ZmqRaft]:
+        """Return the running peers that have not been removed. Raises AssertionError if one has failed by itself."""
+        for peer_id, peer in self.peers.items():
+            if peer.error is not None and peer_id not in self._crashed:
+                raise AssertionError(f"peer {peer_id} has failed: {peer.error}") from peer.error
+        running = [peer for peer in self.peers.values() if peer.state not in ("closed", "failed")]
+        if not running:
+            return []
+        newest = max(running, key=lambda peer: peer.commit_index)
+        return [peer for peer in running if peer.id in newest.peers]
+
+    def _has_majority(self) -> bool:
+        members = self._running_members()
+        return any(len(members) > len(peer.peers) / 2 for peer in members)
+
+    def _agreed_leader(self) -> ZmqRaft | None:
+        members = self._running_members()
+        leader_ids = {peer.leader_id for peer in members}
+        return next((peer for peer in members if leader_ids == {peer.id}), None)
+
+    def _wait(self, what: str, condition: Callable[[], _T | None]) -> _T:
+        deadline = time.monotonic() + self._timeout
+        while not (result := condition()):
+            if time.monotonic() >= deadline:
+                states = ", ".join(f"{peer_id}: {peer.state}" for peer_id, peer in self.peers.items())
+                raise AssertionError(f"timed out after {self._timeout:g} s waiting for {what} ({states})")
+            time.sleep(_POLL_INTERVAL)
+        return result
+
+    def _compare(self) -> None:
+        """Compare the results directly, because the peers need a second for that, and skip those of a crashed peer."""
+        alarms = [(peer.id, peer.status().result(self._timeout).get("diverged")) for peer in self._running_members()]
+        self._close_peers()
+        for first, second in itertools.combinations(self._runs, 2):
+            _compare_runs(first, second)
+        # An alarm also covers the results that have left the caches.
+        for peer_id, ranges in alarms:
+            if ranges:
+                raise AssertionError(f"the replicas have diverged: {peer_id} has an alarm about {ranges}")
+
+
+def _compare_runs(first: _Run, second: _Run) -> None:
+    """Raise AssertionError if two runs have different results for an entry. As in production, all errors are equal."""
+    ranges = [first.results.indexes(), second.results.indexes()]
+    start = max(each.start for each in ranges)
+    last = min(each.stop for each in ranges) - 1
+    pairs = zip(first.results.get(start, last), second.results.get(start, last), strict=True)
+    for index, (one, other) in enumerate(pairs, start):
+        if one != other and encode_for_digest([one]) != encode_for_digest([other]):
+            one_text, other_text = (repr(to_outcomes([result], 1)[0])[:200] for result in (one, other))
+            raise AssertionError(
+                f"the replicas have diverged: for entry {index}, {first.name} returned {one_text}, "
+                f"but {second.name} returned {other_text}"
+            )
+
+
+def _reserve(stack: contextlib.ExitStack) -> str:
+    """Return an address that no other process is given until ``stack`` closes, even while its peer is down."""
+    # This socket never listens. So libzmq, which also sets SO_REUSEADDR, can bind the port on the loopback interface.
+    holder = stack.enter_context(socket.socket())
+    holder.bind(("", 0))
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    _, port = holder.getsockname()
+    return f"tcp://127.0.0.1:{port}"
