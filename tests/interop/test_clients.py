@@ -9,12 +9,15 @@ from typing import NamedTuple
 
 import pytest
 
+from support.command import run_command
 from support.entries import batch_of, make_entry
 from support.exclusive import Appender
 from support.local_cluster import cluster_settings, wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
+from support.node import NodeCallError
 from support.node_clients import NodeClient
-from support.process_cluster import SECRET
+from support.process import ZMQRAFT, program
+from support.process_cluster import SECRET, ProcessCluster
 from zmqraft import RequestExpiredError
 from zmqraft.api import SnapshotContext
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
@@ -236,6 +239,24 @@ def test_snapshot_chunks_precede_entries(tmp_path: Path, peers: str, client: str
             items = list(served.client.request_entries(0, snapshot_offset=offset))
             check_chunks([item for item in items if isinstance(item, SnapshotChunk)], offset)
             assert [item for item in items if isinstance(item, LogEntry)] == found
+
+
+def test_node_client_resumes_only_its_own_download_of_a_rewritten_snapshot(tmp_path: Path) -> None:
+    """zmq-raft's client resumes under a new message id, and ignores a change of the total size."""
+
+    class TotalCluster(ProcessCluster):
+        command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")
+
+    with TotalCluster(tmp_path, 1) as cluster:
+        cluster.start()
+        cluster.client().apply(b"12345")
+        for _ in range(2):
+            assert run_command("snapshot", "-c", cluster.config, "1").returncode == 0
+        with NodeClient(cluster.endpoints) as client:
+            with pytest.raises(NodeCallError, match="out of order"):
+                list(client.request_entries(0, snapshot_offset=2))
+            assert [chunk.data for chunk in client.request_entries(0)] == [b"12345"]
+            assert [chunk.data for chunk in client.request_entries(0, snapshot_offset=2)] == [b"345"]
 
 
 def check_chunks(chunks: list[SnapshotChunk], offset: int) -> None:

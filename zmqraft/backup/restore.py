@@ -26,8 +26,9 @@ def check_new_secret(backup: Backup, secret: bytes) -> None:
     """  # noqa: DOC501
     if backup.has_secret(secret):
         raise ConfigurationError(
-            f"{backup.name} is from a cluster that zmq-raft has founded, or in which it may have run, so only a new "
-            "secret keeps out its old members. Set one in the configuration, also for the clients, and retry"
+            f"{backup.name} is from a cluster that zmq-raft has founded, or in which it may have run (on a member that "
+            "had not responded, too), so only a new secret keeps out its old members. Set one in the configuration, "
+            "also for the clients, and retry"
         )
 
 

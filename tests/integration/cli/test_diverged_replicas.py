@@ -109,6 +109,8 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
             cluster.data(peer_id).rename(tmp_path / f"old-{peer_id}")
             cluster.start(peer_id)
             cluster.wait_until_settled()
+        # The resynced peer 3 has no alarm of its own, although it could have copied a wrong state.
+        _check_backup_warns(cluster, tmp_path / "resynced/suspect.backup")
         cluster.restart("1")
         cluster.succeed(CLEAR)
         cluster.succeed(CHECK)
@@ -116,6 +118,8 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
 
 
 def _check_backup_warns(cluster: TotalCluster, file: Path) -> None:
+    file.parent.mkdir(exist_ok=True)
+
     def back_up() -> bool:
         file.unlink(missing_ok=True)
         cluster.succeed("member transfer -c cluster.yaml 3")

@@ -175,8 +175,9 @@ def track_listener(
             stopping = None if _listeners else _watchdog
             if stopping is not None:
                 _stop_watchdog.set()
-        if stopping is not None:
-            stopping.join()
+        # The watchdog sleeps on the clock of CPU time, which a blocking join would stop.
+        while stopping is not None and stopping.is_alive():
+            time.sleep(0)
 
 
 def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:

@@ -118,9 +118,11 @@ class EntryStreams:
         # The streams paused by backpressure or by the per-iteration limit. The dict serves as an ordered set.
         self._paused: dict[Route, None] = {}
         self._resume_at = math.inf
-        # The last index at which a snapshot has replaced another one, and the readers that began a download since.
+        # The last index at which a snapshot has replaced another one.
         self._rewritten_index: int | None = None
+        # The readers that have begun a download since then, and those that began one before.
         self._downloaders: deque[bytes | Route] = deque(maxlen=_DOWNLOADERS_MAX)
+        self._earlier_downloaders: deque[bytes | Route] = deque(maxlen=_DOWNLOADERS_MAX)
         self._rewrite_count = 0
 
     def __len__(self) -> int:
@@ -129,6 +131,7 @@ class EntryStreams:
     def on_snapshot_rewritten(self) -> None:
         """Handle the replacement of the log's snapshot with another one at the same index."""
         self._rewritten_index = self._log.snapshot.index
+        self._earlier_downloaders += self._downloaders
         self._downloaders.clear()
         self._rewrite_count += 1
 
@@ -138,19 +141,22 @@ class EntryStreams:
         A rewritten snapshot may have other bytes despite the same index, term and size. So a download that began
         earlier must not resume in it.
         """
-        if self._log.snapshot.index != self._rewritten_index or reader in self._downloaders:
+        if reader in self._downloaders:
             return True
-        if offset == 0:
-            self._downloaders.append(reader)
-        return offset == 0
+        if offset > 0 and self._log.snapshot.index == self._rewritten_index:
+            return False
+        self._downloaders.append(reader)
+        return True
 
-    def _restart_reply(self, offset: int) -> list[bytes]:
+    def _restart_reply(self, offset: int, *, is_zmqraft: bool) -> list[bytes]:
         """Return a chunk that makes its receiver start over, because its total size is that of no earlier chunk.
 
         Raises:
             RemoteProtocolError: The offset is too large for any snapshot.
         """
         snapshot = self._log.snapshot
+        if not is_zmqraft:
+            offset += 1  # zmq-raft's client ignores the size, and would accept the chunk. A gap makes it fail instead.
         # The chunk is never the last one, so no receiver can complete a snapshot with it.
         size = snapshot.size + offset + 2
         if size > INTEGER_MAX:
@@ -194,9 +200,10 @@ class EntryStreams:
             )
             if previous_index < self._log.snapshot.index:
                 # One connection can carry an old and a new download. Only a client that gets the snapshot's id can
-                # tell them apart, so any other must begin each stream at offset 0.
-                if not self.admit_download(identity if use_packing else route, offset or 0):
-                    yield [*route, *self._restart_reply(offset or 0)], None
+                # tell them apart, so any other with an old one must begin each stream at offset 0.
+                is_ambiguous = not use_packing and identity in self._earlier_downloaders
+                if not self.admit_download(route if is_ambiguous else identity, offset or 0):
+                    yield [*route, *self._restart_reply(offset or 0, is_zmqraft=use_packing)], None
                     return
                 self._start_snapshot(stream, offset or 0)
             self._streams[route] = stream
