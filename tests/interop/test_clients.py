@@ -14,7 +14,6 @@ from support.entries import batch_of, make_entry
 from support.exclusive import Appender
 from support.local_cluster import cluster_settings, wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node import NodeCallError
 from support.node_clients import NodeClient
 from support.process import ZMQRAFT, program
 from support.process_cluster import SECRET, ProcessCluster
@@ -253,9 +252,7 @@ def test_node_client_resumes_only_its_own_download_of_a_rewritten_snapshot(tmp_p
         for _ in range(2):
             assert run_command("snapshot", "-c", cluster.config, "1").returncode == 0
         with NodeClient(cluster.endpoints) as client:
-            with pytest.raises(NodeCallError, match="out of order"):
-                list(client.request_entries(0, snapshot_offset=2))
-            assert [chunk.data for chunk in client.request_entries(0)] == [b"12345"]
+            assert [chunk.data for chunk in client.request_entries(0, snapshot_offset=2)] == [b"12345"]
             assert [chunk.data for chunk in client.request_entries(0, snapshot_offset=2)] == [b"345"]
 
 
