@@ -52,7 +52,7 @@ def create_app(peer: ZmqRaft | None = None) -> FastAPI:
     async def withdraw(source: Account, amount: Amount, key: Key) -> Response:
         return await execute(key, Withdrawal(source, amount))
 
-    @app.get("/balances/{account}")
+    @app.get("/balances/{account:path}")
     async def balance(account: str) -> Response:
         return Response(await peer.query(encode(GetBalance(account))), media_type="application/json")
 

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from fastapi.testclient import TestClient
 from msgspec.json import encode
 
@@ -70,7 +71,8 @@ def test_rules_are_deterministic() -> None:
     assert isinstance(malformed, CommandError)
 
 
-def test_http(tmp_path: Path) -> None:
+def test_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ZMQRAFT_CONFIG", raising=False)  # local() refuses to run beside a real configuration
     with TestClient(create_app(ZmqRaft.local(Ledger, tmp_path))) as http:
         for _ in range(2):
             assert http.post("/deposits?target=ada&amount=70", headers={"Idempotency-Key": "1"}).status_code == 201

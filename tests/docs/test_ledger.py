@@ -27,7 +27,7 @@ def ledger(tmp_path: Path) -> Path:
 
 
 def test_own_tests_pass(ledger: Path) -> None:
-    assert "4 passed" in run_checked(sys.executable, "-m", "pytest", "-q", cwd=ledger)
+    assert "4 passed" in run_checked(sys.executable, "-m", "pytest", "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
 
 
 @pytest.mark.slow

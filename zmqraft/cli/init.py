@@ -81,7 +81,7 @@ def init(
     pub_urls = _moved(urls, pub)
     www_urls = _moved(urls, www)
     all_urls = [*urls, *pub_urls.values(), *www_urls.values()]
-    for values, kind in ((ids, "ID"), (all_urls, "address")):
+    for values, kind in ((ids, "ID"), (urls, "address"), (all_urls, "ports, also for --pub and --www")):
         for value in values:
             if values.count(value) > 1:
                 raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")

@@ -10,7 +10,7 @@ import contextlib
 import importlib
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -22,6 +22,9 @@ from zmqraft.errors import ConfigurationError
 NAMESPACE_DEFAULT = "raft"
 #: The environment variables that take the place of a configuration file, and so conflict with ``ZMQRAFT_CONFIG``.
 _FILE_VARIABLES = ("ZMQRAFT_PEERS", "ZMQRAFT_DATA_DIR", "ZMQRAFT_SECRET", "ZMQRAFT_KEYS")
+
+#: The peers, the secret and the path of the key file.
+ClientSettings = tuple[tuple[PeerAddress, ...], bytes, str | None]
 
 
 def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **overrides: str | None) -> Settings:
@@ -42,17 +45,13 @@ def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **ove
         return Settings.from_mapping(mapping, **overrides)
 
 
-def load_for_clients(
-    path: str | Path, *, namespace: str = NAMESPACE_DEFAULT
-) -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
+def load_for_clients(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> ClientSettings:
     """Return the peers, the secret and the key path from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
         return settings_for_clients(mapping)
 
 
-def client_arguments(
-    loaded: tuple[Iterable[PeerAddress], bytes, str | None], keys: str | Path | None = None
-) -> dict[str, Any]:
+def client_arguments(loaded: ClientSettings, keys: str | Path | None = None) -> dict[str, Any]:
     """Turn the result of `load_for_clients` into the arguments of a client. ``keys`` takes priority."""
     peers, secret, default_keys = loaded
     return {"peers": {peer.id: peer.url for peer in peers}, "secret": secret, "keys": keys or default_keys}
@@ -88,7 +87,7 @@ def settings_from_env(**overrides: str | None) -> Settings:
         return Settings.from_mapping(mapping, **overrides)
 
 
-def env_for_clients() -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
+def env_for_clients() -> ClientSettings:
     """Return the peers, the secret and the key path from the environment, or from the file ``ZMQRAFT_CONFIG``."""
     if path := os.environ.get("ZMQRAFT_CONFIG"):
         _reject_variables("ZMQRAFT_PEERS")

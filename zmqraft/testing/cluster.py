@@ -70,7 +70,7 @@ class LocalCluster:
 
     Attributes:
         config: The `~pathlib.Path` of the configuration file, for ``from_config`` and the ``zmqraft`` command.
-        peers: The latest `~zmqraft.ZmqRaft` for each id. It may have crashed.
+        peers: A dict of the latest blocking `~zmqraft.ZmqRaft` for each id. It may have crashed.
         machines: The state machine of each of those peers.
 
     Raises:
@@ -123,12 +123,16 @@ class LocalCluster:
             self._resources = stack.pop_all()
         return self
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         with self._resources:
-            if error_type is None:
-                if self._has_majority():
-                    self.wait_applied()
-                self._compare()
+            if error is not None:
+                # A bug in the state machine shows up as a timeout of the caller, so name the cause.
+                for peer in self._failed_peers():
+                    error.add_note(f"peer {peer.id} has failed: {peer.error}")
+                return
+            if self._has_majority():
+                self.wait_applied()
+            self._compare()
 
     def leader(self) -> ZmqRaft:
         """Wait until all running members follow the same leader, and return it."""
@@ -170,6 +174,7 @@ class LocalCluster:
             check_factory(state_machine)
             self._factories[peer_id] = state_machine
         self.peers[peer_id].close()
+        self._check_failures()
         self._start(peer_id)
         self._crashed.discard(peer_id)
         if self._has_majority():
@@ -206,11 +211,16 @@ class LocalCluster:
         for peer in sorted(self.peers.values(), key=lambda peer: peer.state == "leader"):
             peer.close()
 
+    def _failed_peers(self) -> list[ZmqRaft]:
+        return [peer for peer in self.peers.values() if peer.error is not None and peer.id not in self._crashed]
+
+    def _check_failures(self) -> None:
+        for peer in self._failed_peers():
+            raise AssertionError(f"peer {peer.id} has failed: {peer.error}") from peer.error
+
     def _running_members(self) -> list[ZmqRaft]:
         """Return the running peers that have not been removed. Raises AssertionError if one has failed by itself."""
-        for peer_id, peer in self.peers.items():
-            if peer.error is not None and peer_id not in self._crashed:
-                raise AssertionError(f"peer {peer_id} has failed: {peer.error}") from peer.error
+        self._check_failures()
         running = [peer for peer in self.peers.values() if peer.state not in ("closed", "failed")]
         if not running:
             return []
@@ -239,6 +249,7 @@ class LocalCluster:
         """Compare the results directly, because the peers need a second for that, and skip those of a crashed peer."""
         alarms = [(peer.id, peer.status().result(self._timeout).get("diverged")) for peer in self._running_members()]
         self._close_peers()
+        self._check_failures()
         for first, second in itertools.combinations(self._runs, 2):
             _compare_runs(first, second)
         # An alarm also covers the results that have left the caches.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -116,15 +117,27 @@ def test_texts_of_errors_may_differ() -> None:
         cluster.client().apply(b"1")
 
 
-def test_reports_a_failed_peer() -> None:
+@pytest.mark.parametrize("then", [lambda _: None, lambda cluster: cluster.restart("a", Rejecting), lambda _: 1 / 0])
+def test_reports_a_failed_peer(then: Callable[[LocalCluster], object]) -> None:
     def fail() -> None:
         with LocalCluster(Total, 1) as cluster:
             with pytest.raises(ClosedError):
                 cluster.peers["a"].apply(b"not a number")
             cluster.peers["a"].wait_closed()
+            then(cluster)
 
-    with pytest.raises(AssertionError, match=r"peer a has failed: .*invalid literal"):
+    # This also matches the notes of an exception.
+    with pytest.raises((AssertionError, ZeroDivisionError), match=r"peer a has failed: .*invalid literal"):
         fail()
+
+
+def test_reports_a_failure_to_close() -> None:
+    class Unclosable(Total):
+        def close(self) -> None:
+            raise OSError("no space")
+
+    with pytest.raises(AssertionError, match=r"peer a has failed: .*no space"), LocalCluster(Unclosable, 1):
+        pass
 
 
 def test_ends_without_a_majority_and_keeps_its_ports() -> None:

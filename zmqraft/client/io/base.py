@@ -42,7 +42,13 @@ from zmqraft.client.session.requests import (
     update_request,
 )
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
-from zmqraft.config.loading import NAMESPACE_DEFAULT, client_arguments, env_for_clients, load_for_clients
+from zmqraft.config.loading import (
+    NAMESPACE_DEFAULT,
+    ClientSettings,
+    client_arguments,
+    env_for_clients,
+    load_for_clients,
+)
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
@@ -281,7 +287,7 @@ class ClusterClientBase(LogClientBase):
         Raises:
             ConfigurationError: The file is unreadable or invalid, or its parser is not installed.
         """
-        return cls._from_arguments(client_arguments(load_for_clients(path, namespace=namespace)) | keywords)
+        return cls._from_settings(load_for_clients(path, namespace=namespace), keywords)
 
     @classmethod
     def from_env(cls, **keywords: Any) -> Self:
@@ -296,10 +302,11 @@ class ClusterClientBase(LogClientBase):
         Raises:
             ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
         """
-        return cls._from_arguments(client_arguments(env_for_clients()) | keywords)
+        return cls._from_settings(env_for_clients(), keywords)
 
     @classmethod
-    def _from_arguments(cls, arguments: dict[str, Any]) -> Self:
+    def _from_settings(cls, loaded: ClientSettings, keywords: dict[str, Any]) -> Self:
+        arguments = client_arguments(loaded, keywords.pop("keys", None)) | keywords
         urls = arguments.pop("peers")
         return cls(urls, **arguments)
 

@@ -66,8 +66,7 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         cleanup.callback(fs.close, handle)
     except BlockingIOError as error:
         raise ConfigurationError(
-            f"the data directory {path} is in use by another process; stop that one first. Only one process can run a "
-            "peer, so let the others, such as web workers, use a client: ZmqRaftClient.from_config()"
+            f"the data directory {path} is in use by another process; stop that one first"
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
