@@ -2,34 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.command import free_ports
-from support.local_cluster import cluster_settings, wait_for
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
-from zmqraft.client import ZmqRaftClient
-from zmqraft.config.settings import Settings
-from zmqraft.server import build_peer
+from zmqraft.testing import LocalCluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-@contextlib.contextmanager
-def cluster(directory: Path, size: int, secret: bytes = b"name of the cluster") -> Iterator[list[str]]:
-    """Run a cluster, and yield the ports of its peers."""
-    with contextlib.ExitStack() as stack:
-        settings = [
-            Settings(id=each.id, peers=each.peers, secret=secret, data=each.data)
-            for each in cluster_settings(directory, size)
-        ]
-        peers = [stack.enter_context(build_peer(each)) for each in settings]
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        yield [peer.url.rpartition(":")[2] for peer in peers]
+def ports_of(cluster: LocalCluster) -> list[str]:
+    return [peer.url.rpartition(":")[2] for peer in cluster.peers.values()]
 
 
 def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[str]:
@@ -59,8 +45,8 @@ def test_embedded_peer(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_follow_log(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as ports:
-        lines = run("follow_the_log.py", ports, tmp_path)
+    with LocalCluster(None, settings={"secret": "name of the cluster"}) as cluster:
+        lines = run("follow_the_log.py", ports_of(cluster), tmp_path)
     assert len(lines) == 1001
     assert sorted(line.partition(" ")[2] for line in lines[:-1]) == sorted(f"number {n}" for n in range(1000))
     assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
@@ -75,11 +61,9 @@ def test_lock(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_log_import_resumes(tmp_path: Path) -> None:
-    with (
-        cluster(tmp_path, 3, b"votes") as ports,
-        ZmqRaftClient([f"127.0.0.1:{port}" for port in ports], secret=b"votes") as client,
-    ):
-        ports = [*ports, str(*free_ports(1))]
+    with LocalCluster(None, settings={"secret": "votes"}) as cluster:
+        client = cluster.client()
+        ports = [*ports_of(cluster), str(*free_ports(1))]
         for names, counts in ([b"Ada"] * 1500, {"Ada": 1500}), ([b"Bob", b"Ada"], {"Ada": 1501, "Bob": 1}):
             list(client.request_updates(names))
             assert run("import_a_log.py", ports, tmp_path) == [str(counts)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import zmq
@@ -14,12 +14,13 @@ from zmqraft.cli.keys import create_key
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
-from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.parts import open_log, open_persistence
 from zmqraft.server.runtime.peer import ZmqRaft
 
 SECRET = b"sekret"
+#: Settings for a `LocalCluster`, whose secret is otherwise random.
+WITH_SECRET = {"secret": SECRET.decode()}
 #: Election timeouts for child processes whose leader must not change. See also tests/integration/conftest.py.
 RELAXED_TIMEOUTS = {"election_timeout_min": 3.0, "election_timeout_max": 4.0}
 
@@ -66,15 +67,6 @@ def key_of_peer(path: Path) -> Keys:
     if not path.exists():
         create_key(path, "peer")
     return Keys(path)
-
-
-@contextlib.contextmanager
-def running_cluster(directory: Path, size: int, **changes: object) -> Iterator[list[ZmqRaft]]:
-    """Run peers, and wait until they have a leader."""
-    with contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(build_peer(each)) for each in cluster_settings(directory, size, **changes)]
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        yield peers
 
 
 class RawClient:

@@ -12,12 +12,13 @@ import zmq
 
 import zmqraft.asyncio
 from support.embedded import EmbeddedCluster
-from support.local_cluster import running_cluster
+from support.local_cluster import WITH_SECRET
 from support.process import program, run_python
 from zmqraft import KeyValue
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import outgoing
 from zmqraft.replicated.store.codec import Codec, kinds, registry
+from zmqraft.testing import LocalCluster
 
 #: Removes what Windows does not have.
 WITHOUT_POSIX = """
@@ -42,8 +43,8 @@ class WindowsPath(PureWindowsPath):
 
 
 def test_clients(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as (peer,):
-        arguments = [str(program("both_clients")), peer.url]
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster:
+        arguments = [str(program("both_clients")), cluster.leader().url]
         done = run_python(WITHOUT_POSIX + RUN_PROGRAM.format(arguments=arguments), tmp_path)
     assert done.returncode == 0, done.stderr
     first, second = map(int, done.stdout.split())

@@ -12,9 +12,10 @@ from unittest import mock
 import pytest
 
 from support.command import run_command
-from support.local_cluster import SECRET, running_cluster
+from support.local_cluster import SECRET, WITH_SECRET
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
+from zmqraft.testing import LocalCluster
 
 
 @pytest.fixture(autouse=True)
@@ -23,8 +24,9 @@ def _own_environment() -> Any:
         yield
 
 
-def test_piped_commands(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as (peer,):
+def test_piped_commands() -> None:
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster:
+        peer = cluster.leader()
         options = ("--url", peer.url, "--secret", SECRET.decode(), "--timeout", "60")
         result = run_command(
             "console", *options, input=b"log append 'two  words'\n\n# a comment\nstatus --json\nquit\nnever\n"

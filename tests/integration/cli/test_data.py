@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
-from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
 from support.missing import linux_only
 from zmqraft.cli.output import decode_msgpack
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile
+from zmqraft.testing import LocalCluster
 
 COMPAT = Path(__file__).parents[2] / "compat" / "data"
 EXPECTED: dict[str, Any] = json.loads((COMPAT / "expected.json").read_text())
@@ -359,9 +359,10 @@ def test_invalid_path_is_one_line(tool: str, tmp_path: Path) -> None:
 
 
 @linux_only("/proc/locks")
-def test_tools_work_on_running_peer(tmp_path: Path) -> None:
-    path = tmp_path / "1"
-    with running_cluster(tmp_path, 1) as (peer,):
+def test_tools_work_on_running_peer() -> None:
+    with LocalCluster(None, 1) as cluster:
+        peer = cluster.leader()
+        path = cluster.config.parent / peer.id
         peer.submit(b"1").result(WAIT_TIMEOUT_S)
         assert objects("inspect", path)[0]["lockedBy"] == os.getpid()
         assert {record["state"] for record in objects("inspect", path)[2:]} == {"ok", "open"}

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
-from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.config.loading import load_settings
@@ -124,9 +124,11 @@ def test_measures_clock_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
 def healthy(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     """The probe of a healthy cluster, whose peers are renamed to "leader", "a" and "b"."""
     probes: list[Cluster] = []
-    with running_cluster(tmp_path_factory.mktemp("healthy"), 3) as peers:
+    # Not a LocalCluster, whose ids would collide with the new names.
+    settings = cluster_settings(tmp_path_factory.mktemp("healthy"), 3)
+    with build_peer(settings[0]) as first, build_peer(settings[1]), build_peer(settings[2]):
         # An alias of a member's URL.
-        address = ClusterAddress((peers[0].url.replace("127.0.0.1", "localhost"),), SECRET, WAIT_TIMEOUT_S)
+        address = ClusterAddress((first.url.replace("127.0.0.1", "localhost"),), SECRET, WAIT_TIMEOUT_S)
 
         def is_healthy() -> bool:
             probes.append(cluster := address.probe())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,10 +12,11 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
 from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers, Frames, fake_peers
-from support.local_cluster import SECRET, running_cluster, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, wait_for
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.schema import Protocols
+from zmqraft.testing import LocalCluster
 from zmqraft.utils import NO_RESPONSE
 
 pytestmark = pytest.mark.slow
@@ -179,26 +179,26 @@ def test_set_fails_after_concurrent_change(small: FakePeers) -> None:
     assert small["1"].count(b"&") == 1
 
 
-def test_transfer(tmp_path: Path) -> None:
+def test_transfer() -> None:
     """On a busy machine, a transfer may time out or an election may intervene, so each step is retried."""
-    with running_cluster(tmp_path, 3) as peers:
+    with LocalCluster(None, settings=WITH_SECRET) as cluster:
 
         def transfer(*arguments: str) -> subprocess.CompletedProcess[bytes]:
-            options = ("-u", peers[0].url, "-k", SECRET.decode(), "--timeout", "2", "--json")
+            options = ("-u", cluster.peers["a"].url, "-k", SECRET.decode(), "--timeout", "2", "--json")
             return run_command("member", "transfer", *arguments, *options)
 
         def leader_after(*arguments: str) -> str | None:
             return json.loads(transfer(*arguments).stdout or "{}").get("leaderId")
 
-        wait_for(lambda: leader_after("2") == "2", "the transfer to 2")
-        wait_for(lambda: leader_after("3") == "3", "the transfer to 3")
-        wait_for(lambda: leader_after("--from", "3") in ("1", "2"), "the transfer from 3")
-        wait_for(lambda: b"nothing to do" in transfer("--from", "3").stderr, "a command without effect")
+        wait_for(lambda: leader_after("b") == "b", "the transfer to b")
+        wait_for(lambda: leader_after("c") == "c", "the transfer to c")
+        wait_for(lambda: leader_after("--from", "c") in ("a", "b"), "the transfer from c")
+        wait_for(lambda: b"nothing to do" in transfer("--from", "c").stderr, "a command without effect")
         wait_for(lambda: b"'9' is not a member" in transfer("9").stderr, "the refusal of a non-member")
-        with ZmqRaftPeerClient(peers[2].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+        with ZmqRaftPeerClient(cluster.peers["c"].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             assert client.request(Protocols.REQUEST_TRANSFER, "9")[0] is False
-        peers[2].close()
+        cluster.peers["c"].close()
         wait_for(
-            lambda: b"nothing was changed: 3 does not respond" in transfer("3").stderr,
+            lambda: b"nothing was changed: c does not respond" in transfer("c").stderr,
             "the refusal of a stopped member",
         )

@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, admitted, cluster_settings, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, admitted, cluster_settings, wait_for
 from zmqraft import KeyValue, Peer
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli import main
 from zmqraft.protocol import LogEntry, new_request_id
 from zmqraft.server import Settings, ZmqRaft, build_peer
 from zmqraft.server.host.compaction import Compactor
+from zmqraft.testing import LocalCluster
 
 
 class Text(StateMachineBase):
@@ -46,9 +47,9 @@ def damage(path: Path) -> None:
     path.write_bytes(bytes(path.stat().st_size))
 
 
-def test_compacts_only_the_named_member(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(start(each)) for each in cluster_settings(tmp_path, 3)]
+def test_compacts_only_the_named_member() -> None:
+    with LocalCluster(Text, settings=WITH_SECRET) as cluster:
+        peers = [*cluster.peers.values()]
         peers[0].apply(b"a")
         follower = next(peer for peer in peers if peer.state != "leader")
         index = follower.read_index(timeout=None).result(WAIT_TIMEOUT_S)

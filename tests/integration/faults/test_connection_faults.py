@@ -20,7 +20,7 @@ import zmq
 
 from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, cluster_settings, wait_for
 from support.process import run_program
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress
@@ -219,7 +219,7 @@ def test_peer_waits_for_dns_and_binds_all_local_addresses(tmp_path: Path, dns: R
 
 
 def test_handshake_may_exceed_timeout(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1, keys=tmp_path / "keys") as (peer,):
+    with build_peer(cluster_settings(tmp_path, 1, keys=tmp_path / "keys")[0]) as peer:
         address, key = peer.url.split("?")
         with (
             serving(SlowLink(int(address.rpartition(":")[2]), delay_s=0.15)) as url,

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, run_command
-from support.local_cluster import SECRET, cluster_settings
+from support.command import run_command
 from zmqraft.api import StateMachineBase
-from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import RequestError
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.builder import build_peer
+from zmqraft.testing import LocalCluster
 
-#: Timeouts in seconds that rule out other leader changes, after which a retry would hang the next leader.
-STABLE_LEADER = {"election_timeout_min": 5.0, "election_timeout_max": 8.0}
+#: Timeouts in milliseconds that rule out other leader changes, after which a retry would hang the next leader.
+STABLE_LEADER = {"electionTimeoutMin": 5000, "electionTimeoutMax": 8000}
 
 
 class Gated(StateMachineBase):
@@ -38,32 +35,25 @@ class Gated(StateMachineBase):
 
 
 @pytest.mark.slow
-def test_hung_leader_hands_over_and_is_reported(tmp_path: Path) -> None:
-    settings = cluster_settings(tmp_path, 3, **STABLE_LEADER)
-    machines = {each.id: Gated() for each in settings}
-    with contextlib.ExitStack() as stack:
-        for each in settings:
-            stack.enter_context(build_peer(each, state_machine=lambda own: machines[own.id]))
-        client = stack.enter_context(ZmqRaftClient(settings[0].url, secret=SECRET, timeout=WAIT_TIMEOUT_S))
+def test_hung_leader_hands_over_and_is_reported() -> None:
+    with LocalCluster(Gated, settings=STABLE_LEADER) as cluster:
+        client = cluster.client()
         client.request_update(None, b"before")
         hung_id = client.request_config().leader_id
         assert hung_id is not None
-        with machines[hung_id].gate:
+        with cluster.machines[hung_id].gate:
             client.request_update(None, b"during")
             assert client.request_config().leader_id != hung_id
-            doctor = run_command("doctor", "-u", settings[0].url, "-k", SECRET.decode())
+            doctor = run_command("doctor", "-c", cluster.config)
         assert f"The state machine of {hung_id} has kept work waiting".encode() in doctor.stdout
 
 
 @pytest.mark.slow
-def test_hung_query_fails_and_does_not_hang_next_leader(tmp_path: Path) -> None:
-    settings = cluster_settings(tmp_path, 3, **STABLE_LEADER)
-    with contextlib.ExitStack() as stack:
-        for each in settings:
-            machine = Gated()
-            stack.enter_context(build_peer(each, state_machine=lambda _, machine=machine: machine))  # type: ignore[misc]
+def test_hung_query_fails_and_does_not_hang_next_leader() -> None:
+    with LocalCluster(Gated, settings=STABLE_LEADER) as cluster, contextlib.ExitStack() as stack:
+        for machine in cluster.machines.values():
             stack.callback(machine.release.set)
-        client = stack.enter_context(ZmqRaftClient(settings[0].url, secret=SECRET, timeout=WAIT_TIMEOUT_S))
+        client = cluster.client()
         with pytest.raises(RequestError, match="hangs in this request") as caught:
             client.query(b"hang")
         assert client.query(b"tea") == b"tea"

@@ -17,7 +17,7 @@ from support.command import (
     run_command,
     write_config,
 )
-from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, cluster_settings, wait_for
 from support.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
@@ -27,6 +27,7 @@ from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.probe import probe_cluster
+from zmqraft.testing import LocalCluster
 from zmqraft.utils import PeerResponse, query_peers
 
 
@@ -47,7 +48,7 @@ def config_at(directory: Path, address: str, peer: ZmqRaft) -> Path:
 def original(tmp_path: Path) -> Iterator[ZmqRaft]:
     """The only member of a cluster with keys."""
     create_key(tmp_path / "keys" / "admin", "admin")
-    with running_cluster(tmp_path, 1, keys=tmp_path / "keys") as (peer,):
+    with build_peer(cluster_settings(tmp_path, 1, keys=tmp_path / "keys")[0]) as peer:
         peer.read_index(timeout=None).result(WAIT_TIMEOUT_S)
         yield peer
 
@@ -88,29 +89,29 @@ def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaf
         assert_fails_in_one_line(run_command("member", "update", "--force", *options), "may be a tunnel or a copy")
 
 
-def test_partly_forwarded_cluster_is_not_called_unavailable(tmp_path: Path) -> None:
+def test_partly_forwarded_cluster_is_not_called_unavailable() -> None:
     def is_partial_view(count: int, *, has_leader: bool) -> bool:
-        responses = query_peers([peer.url for peer in peers], SECRET, WAIT_TIMEOUT_S).values()
+        responses = query_peers([peer.url for peer in local.peers.values()], SECRET, WAIT_TIMEOUT_S).values()
         ordered = sorted(responses, key=lambda peer: bool(peer.log and peer.log.is_leader), reverse=has_leader)
         tunnels = {f"tcp://tunnel:{port}": peer for port, peer in enumerate(ordered[:count], 1)}
         cluster = probe_cluster(tunnels, {}, lambda url: replace(tunnels.get(url, PeerResponse(url, url)), url=url))
         kinds = {finding.kind for finding in run_checks(cluster)}
         return "partial view" in kinds and kinds.isdisjoint({"no leader", "no quorum", "quorum at risk"})
 
-    with running_cluster(tmp_path, 3) as peers:
+    with LocalCluster(None, settings=WITH_SECRET) as local:
         wait_for(lambda: is_partial_view(1, has_leader=False), "one follower")
         wait_for(lambda: is_partial_view(2, has_leader=False), "both followers")
         wait_for(lambda: is_partial_view(2, has_leader=True), "the leader and a follower")
 
 
 def test_status_names_non_member(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        (member,) = stack.enter_context(running_cluster(tmp_path, 1))
-        settings = cluster_settings(tmp_path, 2)[1]
-        settings = replace(settings, peers=member.settings.peers, router_bind=settings.url)
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster, contextlib.ExitStack() as stack:
+        member = cluster.leader()
+        (settings,) = cluster_settings(tmp_path, 1)
+        settings = replace(settings, id="b", peers=member.settings.peers, router_bind=settings.url)
         outsider = stack.enter_context(build_peer(settings))
         wait_for(lambda: outsider.commit_index, "the log")
         result = run_command("status", "-u", outsider.url, "-u", member.url, "-k", SECRET.decode())
-        assert b"2 is not a member" in result.stderr
+        assert b"b is not a member" in result.stderr
         rows = result.stdout.decode().splitlines()
         assert [row.split()[2] for row in rows[1:]] == ["leader", "non-member"]

@@ -23,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, write_config
-from support.local_cluster import admitted, cluster_settings, running_cluster, wait_for
+from support.local_cluster import admitted, cluster_settings, wait_for
 from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE
@@ -35,6 +35,7 @@ from zmqraft.server.monitor import app
 from zmqraft.server.monitor import source as source_module
 from zmqraft.server.monitor.server import serving
 from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
+from zmqraft.testing import LocalCluster
 
 ROOT = Path(__file__).parents[3]
 
@@ -74,7 +75,7 @@ def values(text: str) -> dict[str, float]:
     }
 
 
-def test_leader_and_follower_metrics(tmp_path: Path) -> None:
+def test_leader_and_follower_metrics() -> None:
     def summary(peer: ZmqRaft) -> tuple[float, ...]:
         (registry := CollectorRegistry()).register(PeerCollector(peer))
         found = values(text := generate_latest(registry).decode())
@@ -82,7 +83,8 @@ def test_leader_and_follower_metrics(tmp_path: Path) -> None:
         followers = text.count('zmqraft_follower_match_index{follower="')
         return found["zmqraft_is_leader"], followers, found["zmqraft_has_leader"], has_applied
 
-    with running_cluster(tmp_path, 3) as peers:
+    with LocalCluster(None) as cluster:
+        peers = cluster.peers.values()
         wait_for(lambda: sorted(map(summary, peers)) == [(0, 0, 1, 1), (0, 0, 1, 1), (1, 2, 1, 1)], "the metrics")
 
 
@@ -210,18 +212,18 @@ def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
             wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
 
 
-def test_liveness_fails_when_stalled_or_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_fails_when_stalled_or_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source_module, "_STALL_TIMEOUT_S", 0.1)
     monkeypatch.setattr(PeerHealth, "timeout", 0.1)
     end = threading.Event()
-    with running_cluster(tmp_path, 1) as peers, served(peers[0]) as url:
-        peers[0].call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
+    with LocalCluster(None, 1) as cluster, served(peer := cluster.leader()) as url:
+        peer.call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
         wait_for(lambda: get(f"{url}/livez")[0] == 503, "a failed liveness check")
         assert "its disk may be stalled" in get(f"{url}/livez")[1]
         assert values(get(f"{url}/metrics")[1]) == {"zmqraft_up": 0}
         end.set()
         wait_for(lambda: get(f"{url}/livez")[0] == 200, "liveness")
-        peers[0].close()
+        peer.close()
         assert get(f"{url}/livez") == (503, "the peer has stopped\n")
 
 
@@ -360,8 +362,8 @@ def test_idle_connections_are_evicted() -> None:
         assert idle[0].recv(1) == b""
 
 
-def test_events_omit_client_addresses(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as (peer,), served(peer) as url:
+def test_events_omit_client_addresses() -> None:
+    with LocalCluster(None, 1) as cluster, served(peer := cluster.leader()) as url:
         peer.submit(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
             event = json.dumps(first_event(f"{url}/{path}", b"Leader")).replace(peer.url, "")

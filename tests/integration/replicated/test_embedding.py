@@ -10,9 +10,10 @@ import pytest
 import zmq
 
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import key_of_peer, running_cluster, wait_for
+from support.local_cluster import cluster_settings, key_of_peer, wait_for
 from support.process import run_program, run_python
 from zmqraft import KeyValue, Peer
+from zmqraft.server.builder import build_peer
 from zmqraft.server.monitor.source import source_of
 
 
@@ -63,7 +64,8 @@ def test_retries_after_failure_to_open_socket(tmp_path: Path, monkeypatch: pytes
         failures.append(True)
         raise zmq.ZMQError(errno.EMFILE)
 
-    with running_cluster(tmp_path, 1) as (peer,):
+    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer:
+        wait_for(lambda: peer.leader_id, "a leader")
         with monkeypatch.context() as patch:
             patch.setattr(zmq.Context, "socket", fail)
             update = peer.submit(b"data")

@@ -19,7 +19,7 @@ from zmq.utils import z85
 
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
-from support.local_cluster import RawClient, cluster_settings, key_of_peer, running_cluster, wait_for
+from support.local_cluster import RawClient, cluster_settings, key_of_peer, wait_for
 from support.tcp_proxy import Links
 from zmqraft import constants
 from zmqraft.api import StateMachineBase
@@ -40,6 +40,7 @@ from zmqraft.server.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
 from zmqraft.server.transport.read_scheduler import ReadScheduler
+from zmqraft.testing import LocalCluster
 
 #: Seconds to wait for a response that is not expected to arrive.
 SILENCE_S = 1.5
@@ -231,7 +232,7 @@ def test_denies_messages_above_role(peer: ZmqRaft, keys: Path, role: KeyRole) ->
     assert denied == {each for each in MESSAGE_TYPES if role < role_for(each, 4)}
 
 
-def test_unauthenticated_messages_have_no_effect(peer: ZmqRaft, tmp_path: Path) -> None:
+def test_unauthenticated_messages_have_no_effect(peer: ZmqRaft) -> None:
     """The client either has an unknown key or skips the CURVE handshake."""
 
     def frame(data: bytes, flags: int = 0) -> bytes:
@@ -264,7 +265,8 @@ def test_unauthenticated_messages_have_no_effect(peer: ZmqRaft, tmp_path: Path) 
         wait_for(lambda: peer.engine.dropped["refused connection"] > refused, "the refusal")
     assert observed(peer) == before
     # Control: the same messages do reach a peer without keys.
-    with running_cluster(tmp_path, 1) as (open_peer,):
+    with LocalCluster(None, 1) as cluster:
+        open_peer = cluster.leader()
         before = observed(open_peer)
         with RawConnection(port_of(open_peer), b"DEALER") as connection:
             connection.socket.sendall(messages(open_peer.secret))

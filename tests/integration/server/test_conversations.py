@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 from support.golden import load
-from support.local_cluster import SECRET, RawClient, running_cluster, wait_for
+from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import (
     EntryBatch,
@@ -29,6 +29,7 @@ from zmqraft.protocol import (
     encode_uint,
     request_id_seconds,
 )
+from zmqraft.server.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 
 CASES: list[dict[str, Any]] = load("conversations.json")["cases"]
@@ -110,7 +111,7 @@ def is_early_accept(frames: list[bytes], reply: list[bytes]) -> bool:
 
 def test_single_peer(tmp_path: Path) -> None:
     """The cases run in order, because each depends on the log that the earlier ones leave."""
-    with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as client:
+    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer, RawClient(peer.url) as client:
         wait_for(lambda: peer.engine.last_applied == 1, "the CHECKPOINT of its term")
         conversation = Conversation(peer, client)
         for case in SINGLE:
@@ -245,7 +246,10 @@ CHECKS = {
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
-    with running_cluster(tmp_path_factory.mktemp("three"), 3) as peers:
+    """Not a LocalCluster, because the recording has the ids "1" to "3"."""
+    peers = [build_peer(each) for each in cluster_settings(tmp_path_factory.mktemp("three"), 3)]
+    with peers[0], peers[1], peers[2]:
+        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
         yield peers
 
 

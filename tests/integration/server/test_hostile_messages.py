@@ -14,7 +14,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from support.command import WAIT_TIMEOUT_S, free_ports, write_config
 from support.hostile import RawConnection, hostile_frame, hostile_messages
-from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, RawClient, admitted, cluster_settings, wait_for
 from support.process import resident_kib, running_peer
 from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
@@ -23,6 +23,7 @@ from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import Settings
 from zmqraft.protocol import new_request_id
 from zmqraft.server.builder import build_peer
+from zmqraft.testing import LocalCluster
 
 COUNT = 3000
 #: Allowed memory growth per 3,000 messages: a third of their total size, and well above noise.
@@ -163,9 +164,10 @@ def test_rejects_oversized_subscription(tmp_path: Path) -> None:
         assert subscriber.get(WAIT_TIMEOUT_S).index == 2
 
 
-def test_oversized_message_closes_connection(tmp_path: Path) -> None:
+def test_oversized_message_closes_connection() -> None:
     """libzmq limits only single frames, so the peer has to limit whole messages."""
-    with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as raw:
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster, RawClient(cluster.leader().url) as raw:
+        peer = cluster.leader()
         with RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as hostile:
             hostile.socket.sendall(
                 b"\1\1\1" + b"\1\1^" + bytes([1, len(SECRET)]) + SECRET + b"\1\0" * 1_000_000 + b"\0\0"
@@ -176,13 +178,11 @@ def test_oversized_message_closes_connection(tmp_path: Path) -> None:
         assert set(peer.engine.dropped) == {"oversized message"}
 
 
-def test_complete_appends_do_not_add_up_to_an_oversized_message(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_complete_appends_do_not_add_up_to_an_oversized_message(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each append resets the byte count of the leader's connection, even if the commit loop receives it."""
     monkeypatch.setattr(Settings, "message_size_max", 16 * 1024)
-    with running_cluster(tmp_path, 2) as peers:
-        follower, leader = sorted(peers, key=lambda peer: peer.state == "leader")
+    with LocalCluster(None, 2) as cluster:
+        follower, leader = sorted(cluster.peers.values(), key=lambda peer: peer.state == "leader")
         sockets = follower._opened._sockets
         for _ in range(8):
             for _ in range(10):
@@ -192,9 +192,10 @@ def test_complete_appends_do_not_add_up_to_an_oversized_message(
         assert "oversized message" not in follower.status().result(WAIT_TIMEOUT_S)["dropped"]
 
 
-def test_disconnects_malformed_message_flood(tmp_path: Path) -> None:
+def test_disconnects_malformed_message_flood() -> None:
     garbage = b"\1\1\1" + b"\1\1=" + bytes([1, len(SECRET)]) + SECRET + b"\0\0"
-    with running_cluster(tmp_path, 1) as (peer,), RawClient(peer.url) as raw:
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster, RawClient(cluster.leader().url) as raw:
+        peer = cluster.leader()
         assert raw.replies([b"\1", b"^", SECRET], [b"\2", b"^", SECRET])
         with RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as hostile:
 

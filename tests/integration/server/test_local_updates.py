@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -19,11 +18,12 @@ from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
-from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.errors import LocalProtocolError, RequestError
 from zmqraft.protocol import EntryBatch, LogEntry, new_request_id
 from zmqraft.protocol.results import FORGOTTEN
-from zmqraft.server import ZmqRaft, build_peer
+from zmqraft.server import build_peer
+from zmqraft.testing import LocalCluster
 
 
 class Sum(StateMachineBase):
@@ -37,18 +37,10 @@ class Sum(StateMachineBase):
         return b"%d" % self.sum
 
 
-@contextlib.contextmanager
-def running(directory: Path, size: int, make: Any) -> Iterator[list[ZmqRaft]]:
-    with contextlib.ExitStack() as stack:
-        settings = cluster_settings(directory, size)
-        peers = [stack.enter_context(build_peer(each, state_machine=lambda _: make())) for each in settings]
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        yield peers
-
-
-def test_forked_process_cannot_use_peer(tmp_path: Path) -> None:
+def test_forked_process_cannot_use_peer() -> None:
     """Calls raise instead of blocking forever."""
-    with running(tmp_path, 1, Sum) as (peer,):
+    with LocalCluster(Sum, 1) as cluster:
+        peer = cluster.leader()
         assert peer.submit(b"1").result(WAIT_TIMEOUT_S) == b"1"
         child = os.fork()
         if child == 0:
@@ -64,16 +56,15 @@ def test_forked_process_cannot_use_peer(tmp_path: Path) -> None:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
 
 
-def test_wait_applied(tmp_path: Path) -> None:
-    with running(tmp_path, 3, Sum) as peers:
-        follower = next(peer for peer in peers if peer.state == "follower")
+def test_wait_applied() -> None:
+    with LocalCluster(Sum) as cluster:
+        follower = next(peer for peer in cluster.peers.values() if peer.state == "follower")
         ahead = follower.wait_applied(1000)
-        with ZmqRaftClient([peer.url for peer in peers], secret=follower.secret, timeout=WAIT_TIMEOUT_S) as client:
-            index = client.request_update(None, b"7")
+        index = cluster.client().request_update(None, b"7")
         assert follower.wait_applied(index).result(WAIT_TIMEOUT_S) >= index
-        assert follower.state_machine.sum == 7  # type: ignore[attr-defined]
+        assert cluster.machines[follower.id].sum == 7
         assert not ahead.done()
-        for peer in peers:
+        for peer in cluster.peers.values():
             peer.close()
         with pytest.raises(ClosedError):
             ahead.result(WAIT_TIMEOUT_S)
@@ -83,9 +74,9 @@ def test_wait_applied(tmp_path: Path) -> None:
             follower.submit(b"1")
 
 
-def test_idle_follower_reports_what_it_has_applied(tmp_path: Path) -> None:
-    with running(tmp_path, 3, Sum) as peers:
-        follower = next(peer for peer in peers if peer.state == "follower")
+def test_idle_follower_reports_what_it_has_applied() -> None:
+    with LocalCluster(Sum) as cluster:
+        follower = next(peer for peer in cluster.peers.values() if peer.state == "follower")
         with ZmqRaftPeerClient(follower.url, secret=follower.secret, timeout=WAIT_TIMEOUT_S) as client:
             for _ in range(5):
                 follower.apply(b"1")
@@ -94,22 +85,24 @@ def test_idle_follower_reports_what_it_has_applied(tmp_path: Path) -> None:
                 assert client.request_log_info().last_applied >= index
 
 
-def test_last_applied_is_current_in_callback(tmp_path: Path) -> None:
-    with running(tmp_path, 1, Sum) as (peer,):
+def test_last_applied_is_current_in_callback() -> None:
+    with LocalCluster(Sum, 1) as cluster:
+        peer = cluster.leader()
         seen: list[int] = []
         peer.wait_applied(2).add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
         peer.submit(b"1").result(WAIT_TIMEOUT_S)
         assert seen == [0]
 
 
-def test_linearizable_local_read(tmp_path: Path) -> None:
-    with running(tmp_path, 3, Sum) as peers:
-        with ZmqRaftClient([peer.url for peer in peers], secret=peers[0].secret, timeout=WAIT_TIMEOUT_S) as client:
-            for number in range(1, 20):
-                index = client.request_update(None, b"1")
-                for peer in peers:
-                    assert peer.read_index(timeout=None).result(WAIT_TIMEOUT_S) >= index
-                    assert peer.state_machine.sum == number  # type: ignore[attr-defined]
+def test_linearizable_local_read() -> None:
+    with LocalCluster(Sum) as cluster:
+        client = cluster.client()
+        peers = [*cluster.peers.values()]
+        for number in range(1, 20):
+            index = client.request_update(None, b"1")
+            for peer in peers:
+                assert peer.read_index(timeout=None).result(WAIT_TIMEOUT_S) >= index
+                assert cluster.machines[peer.id].sum == number
         reading = peers[0].read_index(timeout=WAIT_TIMEOUT_S)
         reading.cancel()
         waiting = [peers[0].read_index() for _ in range(100)]
@@ -192,8 +185,9 @@ def test_wrong_result_count_stops_peer(tmp_path: Path) -> None:
         assert "5 results for 1 entries" in str(peer.error)
 
 
-def test_pending_result_outlives_cache(tmp_path: Path) -> None:
-    with running(tmp_path, 1, Sum) as (peer,):
+def test_pending_result_outlives_cache() -> None:
+    with LocalCluster(Sum, 1) as cluster:
+        peer = cluster.leader()
         peer._host._results.get = lambda first, last: [FORGOTTEN] * (last + 1 - first)
         request_id = new_request_id()
         assert peer.apply(b"5", request_id=request_id) == b"5"

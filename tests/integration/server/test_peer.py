@@ -20,7 +20,7 @@ import zmq
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, RawClient, cluster_settings, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
@@ -40,6 +40,7 @@ from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
 from zmqraft.server.transport.sockets import IoThreads
 from zmqraft.storage import MemoryLog, MemoryPersistence, RaftPersistence
+from zmqraft.testing import LocalCluster
 
 
 class Recorder(StateMachineBase):
@@ -248,11 +249,10 @@ def test_finds_io_threads_while_other_threads_exit() -> None:
             starter.join()
 
 
-def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
+def test_stopping_leader_transfers_leadership() -> None:
     """Without the leader, the other peer has no quorum, so only a transfer can raise its term."""
-    with running_cluster(tmp_path, 2) as peers:
-        wait_for(lambda: all(peer.engine.last_applied for peer in peers), "the first entry")
-        follower, leader = sorted(peers, key=lambda peer: peer.state == "leader")
+    with LocalCluster(None, 2) as cluster:
+        follower, leader = sorted(cluster.peers.values(), key=lambda peer: peer.state == "leader")
         term = follower.engine.raft.current_term
         leader.close()
         wait_for(lambda: follower.engine.raft.current_term > term, "an election")
@@ -553,8 +553,9 @@ def test_preallocation_failure_stops_peer(settings: Settings) -> None:
 
 def test_learner_starts_no_election(tmp_path: Path) -> None:
     """A learner responds to clients, but starts no election (docs/protocol.md, "Joining")."""
-    with running_cluster(tmp_path / "cluster", 1) as (member,):
-        (other,) = cluster_settings(tmp_path / "joining", 1)
+    with LocalCluster(None, 1, settings=WITH_SECRET) as cluster:
+        member = cluster.leader()
+        (other,) = cluster_settings(tmp_path, 1)
         joining = Settings(
             id="9", peers=member.settings.peers, secret=SECRET, router_bind=other.peers[0].url, data=other.data
         )

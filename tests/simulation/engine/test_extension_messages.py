@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import RELAXED_TIMEOUTS, running_cluster, wait_for
+from support.local_cluster import RELAXED_TIMEOUTS, cluster_settings, wait_for
 from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
 from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import COMMIT_NOTICE
 from zmqraft.protocol import Protocols, decode_uint
+from zmqraft.server.builder import build_peer
 
 
 def notices(cluster: VirtualCluster) -> list[list[bytes]]:
@@ -192,7 +193,10 @@ class TestCommitNotice:
 
 def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
     """Regression test: with ZMQ_SNDHWM 1, a Capabilities request right after an append was always dropped."""
-    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
+    # Not a LocalCluster, which would delay the load until all peers have caught up.
+    peers = [build_peer(each) for each in cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)]
+    with peers[0], peers[1], peers[2]:
+        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
         leader = next(peer for peer in peers if peer.state == "leader")
         with ZmqRaftClient([peer.url for peer in peers], secret=leader.secret, timeout=60.0) as client:
 
