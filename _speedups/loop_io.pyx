@@ -43,6 +43,7 @@ cdef extern from "<poll.h>" nogil:
 
 cdef extern from * nogil:
     """
+    #include <errno.h>
     #include <fcntl.h>
     #include <sys/stat.h>
     #include <time.h>
@@ -51,7 +52,7 @@ cdef extern from * nogil:
     /* The same clocks as time.monotonic and time.time, and the same sync as OsFileSystem. */
     #ifdef __APPLE__
       #define ZR_MONOTONIC CLOCK_UPTIME_RAW
-      #define zr_sync(descriptor) fcntl(descriptor, F_FULLFSYNC)
+      #define zr_sync(descriptor) (fcntl(descriptor, F_FULLFSYNC) != -1 ? 0 : errno == ENOTSUP ? fsync(descriptor) : -1)
     #else
       #define ZR_MONOTONIC CLOCK_MONOTONIC
       #define zr_sync(descriptor) fdatasync(descriptor)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from support.process import run_program
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.protocol import Protocols, encode_uint
+from zmqraft.protocol import Protocols, encode_uint, outgoing
 from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.clients import backpressure
 from zmqraft.server.transport import connection_limits
@@ -84,6 +85,22 @@ def test_status_bypasses_backpressure(tmp_path: Path, monkeypatch: pytest.Monkey
             client.request_message(b"whatever", timeout=0.1)
 
 
+@pytest.fixture(params=["complete", "short", "missing"])
+def tcp_info(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also imitate an old kernel or an emulator, and macOS."""
+    if request.param == "missing":
+        monkeypatch.delattr(socket, "TCP_INFO", raising=False)
+        monkeypatch.setattr(outgoing, "_tcp_info", lambda _: None)
+    elif request.param == "short":
+        real = socket.socket.getsockopt
+
+        def getsockopt(self: socket.socket, level: int, option: int, *size: int) -> int | bytes:
+            return real(self, level, option, *(min(each, 104) for each in size))
+
+        monkeypatch.setattr(socket.socket, "getsockopt", getsockopt)
+
+
+@pytest.mark.usefixtures("tcp_info")
 def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backpressure, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
     with (
@@ -100,6 +117,7 @@ def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pyte
         assert len(reader.receive()[1]) == RESPONSE_SIZE
 
 
+@pytest.mark.usefixtures("tcp_info")
 def test_evicts_stalled_subscribers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backpressure, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
     (settings,) = cluster_settings(tmp_path, 1)
@@ -120,6 +138,33 @@ def test_evicts_stalled_subscribers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             while stalled.socket.recv(65536):
                 pass
         assert [subscriber.get(WAIT_TIMEOUT_S).index for _ in range(21)] == list(range(1, 22))
+
+
+@pytest.mark.usefixtures("tcp_info")
+def test_evicts_only_the_connection_that_does_not_read(tmp_path: Path) -> None:
+    with (
+        build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Responder()) as peer,
+        RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as stalled,
+        RawClient(peer.url) as reader,
+    ):
+        send_requests(reader, range(1))
+        reader.receive()
+        connection_limits.disconnect_stalled()
+        assert not peer.engine.dropped
+        request = b"\1\1\1" + b"\1\x08whatever" + bytes([0, len(SECRET)]) + SECRET
+        stalled.socket.sendall(request * 12)
+        wait_for(lambda: connection_limits.disconnect_stalled() or peer.engine.dropped, "the eviction")
+        with contextlib.suppress(ConnectionResetError):
+            while stalled.socket.recv(1 << 20):
+                pass
+
+
+def test_scans_descriptors_without_their_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some sandboxes have no FDSize."""
+    (status := tmp_path / "status").write_text("Name:\tpython\n")
+    monkeypatch.setattr(connection_limits, "_OWN_STATUS", str(status))
+    with status.open() as file:
+        assert file.fileno() in connection_limits._open_descriptors()
 
 
 def test_largest_entry_fits_total_limit(tmp_path: Path) -> None:

@@ -250,3 +250,26 @@ def test_overlay_never_modifies_the_disk() -> None:
     overlay.rename("/file", "/new")
     assert overlay.changed_paths == ["/directory", "/file"]
     assert (disk.listdir("/"), disk.content("/file")) == (["directory", "file"], b"")
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "raised"])]
+)
+def test_macos_syncs_files_and_directories_fully(
+    code: int, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full_sync(*_: int) -> None:
+        calls.append("full")
+        if code:
+            raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr("zmqraft.storage.fs.file_system._FULL_SYNC", 51)
+    monkeypatch.setattr("fcntl.fcntl", full_sync)
+    monkeypatch.setattr(os, "fsync", lambda _: calls.append("fsync"))
+    for sync in (lambda: OS_FILE_SYSTEM.fdatasync(0), lambda: OS_FILE_SYSTEM.sync_directory(str(tmp_path))):
+        calls: list[str] = []
+        try:
+            sync()
+        except OSError:
+            calls.append("raised")
+        assert calls == expected

@@ -106,10 +106,10 @@ class Driver(ABC):
         """Return a monotonic time in seconds that also advances while the machine is suspended."""
         # On macOS, CLOCK_MONOTONIC includes the time in suspend, although `time.monotonic` does not.
         clock_name = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
-        clock = getattr(time, clock_name, None)
-        if clock is None:
+        try:
+            return time.clock_gettime(getattr(time, clock_name))
+        except (AttributeError, OSError):  # Windows and some sandboxes lack this clock.
             return time.monotonic()
-        return time.clock_gettime(clock)
 
     def check(self) -> None:
         """Raise an error if a call from this thread would hang, as it would from another event loop."""

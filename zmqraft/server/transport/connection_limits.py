@@ -121,6 +121,10 @@ class _TcpInfo(NamedTuple):
     unsent_size: int
 
 
+#: Stands in where the system has no statistics, so that all connections are alike, and none is too large.
+_UNKNOWN = _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=0)
+#: Without statistics: for each connection, the number of consecutive scans that have found its send buffer full.
+_blocked_counts: dict[tuple[int, _Address | None], int] = {}
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
 #: Authenticated connections by descriptor and remote address. The descriptor alone does not identify a connection,
@@ -339,7 +343,7 @@ def disconnect_oversized(evictions: Counter[str]) -> None:
     def size(connection: socket.socket, listener: _Listener) -> int | None:
         if listener.evictions is not evictions:
             return None
-        return _tcp_info(connection).received_size
+        return _received_size(connection, listener)
 
     size_max = _OVERSIZE_FACTOR * _frame_size_max()
     for descriptor, client in _clients():
@@ -375,10 +379,11 @@ def connected_hosts(evictions: Counter[str]) -> Counter[str]:
 
 def _open_descriptors() -> list[int]:
     """Return all file descriptors of this process. Raises OSError if none is free."""
-    if sys.platform != "linux":
-        return [*map(int, os.listdir("/dev/fd"))]
-    with open(_OWN_STATUS, "rb", buffering=0) as status:
+    after_label = b""
+    with contextlib.suppress(FileNotFoundError), open(_OWN_STATUS, "rb", buffering=0) as status:
         _, _, after_label = status.read().partition(b"\nFDSize:")
+    if not after_label:  # Other systems than Linux, and some sandboxes.
+        return [*map(int, os.listdir("/dev/fd"))]
     # FDSize is the size of the process's descriptor table, so every open descriptor is lower.
     table_size = int(after_label.split()[0])
     soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -425,7 +430,7 @@ reclaimers.append(_evict_idle)
 
 def _idle_score(connection: socket.socket, listener: _Listener) -> int:
     """Return the idle time in milliseconds, plus the penalty if the connection is unauthenticated."""
-    info = _tcp_info(connection)
+    info = _tcp_info(connection) or _UNKNOWN
     # Add 1, because a score of 0 would exempt the connection from eviction.
     score = 1 + min(info.since_send_ms, info.since_receive_ms)
     if not is_authenticated(connection.fileno()):
@@ -433,28 +438,40 @@ def _idle_score(connection: socket.socket, listener: _Listener) -> int:
     return score
 
 
-def _stall_score(connection: socket.socket, listener: _Listener) -> int:
-    """Return 0 if all data has been sent. Otherwise, return a positive score that grows the longer nothing is sent."""
-    info = _tcp_info(connection)
-    if not info.unsent_size:
-        return 0
-    return 1 + info.since_send_ms
-
-
 def _received_size(connection: socket.socket, listener: _Listener) -> int:
-    return _tcp_info(connection).received_size
+    return (_tcp_info(connection) or _UNKNOWN).received_size
 
 
-def _tcp_info(connection: socket.socket) -> _TcpInfo:
-    if not hasattr(socket, "TCP_INFO"):  # Not Linux: treat all connections alike.
-        return _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=1)
-    data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    return _TcpInfo(*_TCP_INFO.unpack(data))
+def _tcp_info(connection: socket.socket) -> _TcpInfo | None:
+    """Return None on other systems than Linux, and if fields are missing, as before Linux 4.6 or under emulation."""
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+        with contextlib.suppress(OSError, struct.error):
+            data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return _TcpInfo(*_TCP_INFO.unpack(data))
+    return None
 
 
 def disconnect_stalled() -> None:
     """Evict clients that have stopped reading, to free the replies queued for them."""
-    _evict(_stall_score, "too many unread replies")
+    global _blocked_counts
+    counts = {}
+
+    def stall_score(connection: socket.socket, _: _Listener) -> int:
+        """Return 0 if all data has been sent. Otherwise, return a score that grows the longer nothing is sent."""
+        if (info := _tcp_info(connection)) is not None:
+            return 1 + info.since_send_ms if info.unsent_size else 0
+        poller = select.poll()
+        poller.register(connection, select.POLLOUT)
+        if poller.poll(0):
+            return 0
+        # The send buffer of a healthy client is full at times too, so the first scan that finds it so scores 0.
+        key = (connection.fileno(), _remote_address(connection.fileno()))
+        earlier_count = _blocked_counts.get(key, 0)
+        counts[key] = earlier_count + 1
+        return earlier_count
+
+    _evict(stall_score, "too many unread replies")
+    _blocked_counts = counts
 
 
 def _sleep_cpu_time(seconds: float) -> None:

@@ -30,6 +30,20 @@ with contextlib.suppress(ImportError):
     _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)
 
 
+def _sync_fully(handle: int) -> None:
+    """Call fsync, or on macOS, where that does not flush the drive's cache, F_FULLFSYNC."""
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(handle, _FULL_SYNC)
+        except OSError as error:
+            # Network file systems lack it. After any other error, fsync could report success for data that is lost.
+            if error.errno != errno.ENOTSUP:
+                raise
+        else:
+            return
+    os.fsync(handle)
+
+
 class FileSystem(ABC):
     """The operating system services that storage needs: files, the wall clock and the host name.
 
@@ -304,8 +318,8 @@ class OsFileSystem(FileSystem):
             written += count
 
     def fdatasync(self, handle: int) -> None:
-        if _FULL_SYNC is not None:  # macOS: fsync does not flush the drive's cache
-            fcntl.fcntl(handle, _FULL_SYNC)
+        if _FULL_SYNC is not None:
+            _sync_fully(handle)
         else:
             os.fdatasync(handle)
 
@@ -330,7 +344,7 @@ class OsFileSystem(FileSystem):
     def sync_directory(self, path: str) -> None:
         handle = _open(path, os.O_RDONLY | _DIRECTORY)
         try:
-            os.fsync(handle)
+            _sync_fully(handle)
         finally:
             os.close(handle)
 
