@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import zmq
 
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.keys import KeyRole
-from zmqraft.replicated.store import _kernel
-from zmqraft.replicated.store.codec import Codec, _packing, layout
+from zmqraft.replicated.store.codec import Codec, layout
 from zmqraft.replicated.store.records import EMPTY
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import Context
@@ -107,19 +107,35 @@ def test_constructor_signatures_match(build: str, module: str, name: str) -> Non
     assert constructor(module, name) == expected
 
 
-@pytest.mark.parametrize(
-    ("module", "sources", "count"),
-    [
-        ("commit_loop", [remote_peer, checksum_segment, EntryType, KeyRole], 8),
-        ("packing", [layout, _packing], 23),
-        ("kernel", [_kernel], 5),
-    ],
-)
-def test_copied_constants_match(module: str, sources: list[Any], count: int) -> None:
-    """C code needs its own copies. ``count`` keeps a renamed constant from escaping the comparison."""
+#: For each compiled module, the number of constants that it copies, and their sources besides its fallback.
+COPIES: dict[str, tuple[int, list[Any]]] = {
+    "checksums": (3, []),
+    "commit_loop": (8, [remote_peer, checksum_segment, EntryType, KeyRole]),
+    "frames": (0, []),
+    "kernel": (5, []),
+    "log_index": (2, [EntryType]),
+    "loop_io": (1, [zmq]),
+    "packing": (23, [layout]),
+    "queues": (5, []),
+    "request_index": (7, [EntryType]),
+    "router": (8, [EntryType]),
+    "tree": (3, []),
+    "zmq_io": (0, [zmq]),
+}
+#: This limits the time of one call, so it is lower in pure Python.
+TUNED = {"SKIPPED_FRAMES_MAX"}
+
+
+@pytest.mark.parametrize("module", [path.stem for path in sorted(SOURCES.glob("*.pyx"))])
+def test_copied_constants_match(module: str) -> None:
+    """C code needs its own copies. The count keeps a renamed constant from escaping the comparison."""
+    count, sources = COPIES[module]
+    if module in MODULES:
+        sources = [*sources, build_module(module, PURE)]
     originals = {name.strip("_"): value for source in sources for name, value in inspect.getmembers(source)}
     text = (SOURCES / f"{module}.pyx").read_text(encoding="utf-8")
-    found = re.findall(r"^    (?:ROLE_)?([A-Z_]+?)(?:_|_BYTES)? = (\d.*)$", text, re.MULTILINE)
-    copies = {name: eval(value) for name, value in found if name in originals}
+    pattern = r"^(?:    |cdef \w+ )_?(?:ROLE_|ZMQ_)?([A-Z][A-Z_0-9]*?)(?:_|_BYTES)? = (\d.*)$"
+    found = re.findall(pattern, text, re.MULTILINE)
+    copies = {name: eval(value) for name, value in found if name in originals.keys() - TUNED}
     assert copies == {name: originals[name] for name in copies}
     assert len(copies) == count
