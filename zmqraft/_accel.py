@@ -20,6 +20,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from zmqraft.constants import VERSION
+
 _PACKAGE: Final = "zmqraft._speedups"
 #: The names of the compiled modules. Keep this list in sync with setup.py.
 _MODULES: Final = (
@@ -81,5 +83,10 @@ def _choose() -> tuple[bool, str]:
 
 #: Whether the compiled modules were explicitly disabled.
 EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
+#: How to get the compiled modules. pip prefers the pure wheel to compiling, unless it is told otherwise.
+COMPILE_COMMAND: Final = (
+    "ZMQRAFT_REQUIRE_EXTENSIONS=1 pip install --force-reinstall --no-deps --no-cache-dir --no-binary zmqraft "
+    f"zmqraft=={VERSION}"
+)
 #: EXTENSIONS is whether the compiled modules are in use. If they are not, PURE_REASON says why. Otherwise it is empty.
 EXTENSIONS, PURE_REASON = _choose()

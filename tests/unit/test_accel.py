@@ -70,6 +70,21 @@ def test_warns_once_about_implicit_fallback(tmp_path: Path, is_explicit: bool) -
     done = run_python(WITHOUT + peers, tmp_path, **environment)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("zmqraft is running in pure Python, which is much slower") == (0 if is_explicit else 1)
+    assert ("--no-binary zmqraft" in done.stderr) != is_explicit
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_commands_show_pure_python(tmp_path: Path, is_explicit: bool) -> None:
+    code = """
+import zmqraft.cli, zmqraft.testing
+with zmqraft.testing.LocalCluster(None, 1) as cluster:
+    for command in ("status", "doctor"):
+        zmqraft.cli.main([command, "-c", str(cluster.config), "--timeout", "60"])
+"""
+    done = run_python(WITHOUT + code, tmp_path, **({"ZMQRAFT_NO_EXTENSIONS": "1"} if is_explicit else {}))
+    assert "a runs in pure Python" in done.stderr
+    assert ("could not load its compiled modules on a" in done.stdout) != is_explicit
 
 
 def test_require_extensions_fails_if_not_built(tmp_path: Path) -> None:

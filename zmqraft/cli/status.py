@@ -74,6 +74,8 @@ def _print_notices(address: ClusterAddress, cluster: Cluster) -> None:
     for peer in cluster.reachable:
         if peer.id not in cluster.members:
             notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")
+        if peer.status.get("build", "compiled") != "compiled":
+            notice(f"{peer.id} runs in pure Python, which is much slower")
     if not cluster.reachable:
         notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
         for peer in cluster.peers:
@@ -124,7 +126,7 @@ def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:
     values = {camel_case(name): value for name, value in dataclasses.asdict(response.log).items()}
     if (supported := _formats(response)) is not None:
         values["formats"] = supported
-    for key in ("stateMachine", "scrubbedAt", "damage"):
+    for key in ("stateMachine", "build", "scrubbedAt", "damage"):
         if key in response.status:
             values[key] = response.status[key]
     return {**values, "isMember": is_member, "peers": response.config.peers}

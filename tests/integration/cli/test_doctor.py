@@ -179,6 +179,7 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("large log", ["a"], "a", {"logSize": 10**10}),
     ("different keys", ["a"], "a", {"authorizedKeys": "others"}),
     ("old version", ["a"], "a", {"version": "0.0.9"}),
+    ("pure Python", ["a"], "a", {"build": "fallback"}),
     ("clock", ["a"], "a", {"ahead_s": -3600}),
     ("client with a wrong secret", ["a"], "a", {"wrongSecrets": {"": 1.0}}),
     ("many elections", [], "a", {"leaders": elections(1, 2, 3, 4)}),

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
+from zmqraft._accel import COMPILE_COMMAND
 from zmqraft.constants import VERSION
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
@@ -141,6 +142,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         object_checks.orphans,
         _elections,
         _versions,
+        _fallbacks,
         _exposed,
         _wrong_secret_clients,
         _non_members,
@@ -669,6 +671,17 @@ def _versions(cluster: Cluster) -> Iterator[Finding]:
             tuple(old),
             f"zmqraft is outdated on {names(old)}: {running}. The newest version in the cluster is {newest}.",
             f"Upgrade and restart {names(old)}, one at a time. Wait for each to catch up; see zmqraft status.",
+        )
+
+
+def _fallbacks(cluster: Cluster) -> Iterator[Finding]:
+    if ids := [peer.id for peer in cluster.zmqraft_peers if peer.status.get("build") == "fallback"]:
+        yield Finding(
+            "pure Python",
+            tuple(ids),
+            f"zmqraft could not load its compiled modules on {names(ids)}, so it runs in pure Python, and much slower.",
+            "If that is intended, set ZMQRAFT_NO_EXTENSIONS=1. Otherwise, install a C compiler, and run: "
+            + COMPILE_COMMAND,
         )
 
 
