@@ -34,6 +34,7 @@ from zmqraft.cli.keys import create_key
 from zmqraft.client.io import io_thread
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import build_peer
+from zmqraft.server.runtime.peer import local_updates_of
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, SnapshotWriter
 
 Urls = tuple[str, str]
@@ -178,26 +179,70 @@ def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyt
     assert number > 2
 
 
-@each(["ZmqRaftClient", "ZmqRaft"])
-def test_close_after_signal_handler_has_raised(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The exception leaves a lock held if it strikes on entry to ``Condition.__exit__``."""
-    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.2)
+def raise_in(call: Callable[[], object], number: int) -> bool:
+    """Raise KeyboardInterrupt on entry to one function of `threading`. Return False if the call enters fewer."""
+    entries = itertools.count()
 
     def trace(frame: FrameType, *_: object) -> None:
-        if frame.f_code is threading.Condition.__exit__.__code__ and next(exits) == number:
+        if frame.f_globals is vars(threading) and next(entries) == number:
             raise KeyboardInterrupt
 
-    for number in itertools.count():
-        guest, exits, previous = open_guest(name), itertools.count(), sys.gettrace()
-        sys.settrace(trace)
-        with contextlib.suppress(KeyboardInterrupt):
-            guest.call()
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        call()
+    except KeyboardInterrupt:
+        return True
+    finally:
         sys.settrace(previous)
-        if name == "ZmqRaftClient":
-            guest.call()
-        guest.close()
-        if next(exits) <= number:
+    return False
+
+
+@each(["ZmqRaftClient", "ZmqRaft"])
+def test_close_after_signal_handler_has_raised(open_guest: Opener, name: str) -> None:
+    """The next call works, and no thread stays behind."""
+    threads = {*threading.enumerate()}
+    guest = open_guest(name)
+    for number in itertools.count():
+        if not raise_in(guest.call, number):
             break
+        guest.call()
+    assert number > 0
+    guest.close()
+    assert "ZmqRaftClient" not in [thread.name for thread in {*threading.enumerate()} - threads]
+
+
+@pytest.mark.parametrize("method", ["done", "cancel", "result", "exception"])
+def test_future_is_not_left_locked_after_signal_handler_has_raised(method: str) -> None:
+    """The I/O thread would block forever when it sets the result, and all later calls with it."""
+
+    def call() -> None:
+        arguments = [0] if method in ("result", "exception") else []
+        with contextlib.suppress(TimeoutError):
+            getattr(future, method)(*arguments)
+
+    for number in itertools.count():
+        future = io_thread.RequestFuture[None]()
+        has_raised = raise_in(call, number)
+        thread = threading.Thread(target=future.set_result, args=[None], daemon=True)
+        thread.start()
+        thread.join(WAIT_TIMEOUT_S)
+        assert not thread.is_alive()
+        if not has_raised:
+            break
+
+
+def test_close_returns_while_interrupted_code_holds_a_future(
+    open_guest: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.01)
+    guest, future = open_guest("ZmqRaft"), io_thread.RequestFuture[None]()
+    driver = local_updates_of(guest.subject).client(io_thread.IoThread).driver
+    with future._condition:
+        driver.call(lambda _: future.set_result(None))
+        guest.close()
+        assert driver._thread.is_alive()
+    wait_for(lambda: not driver._thread.is_alive(), "the end of the I/O thread")
 
 
 def test_close_gives_up_only_in_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
+from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -153,6 +154,16 @@ def check_native_threads() -> None:
     )
 
 
+class _InterruptSafeCondition(threading.Condition):
+    """A condition whose ``with`` statement calls the lock's C methods directly.
+
+    `threading.Condition` wraps them in Python functions, and a KeyboardInterrupt in those leaves the lock held.
+    """
+
+    __enter__: Any = property(attrgetter("_lock.__enter__"))
+    __exit__: Any = property(attrgetter("_lock.__exit__"))
+
+
 class RequestFuture(RequestFutureBase, Future[_T]):
     """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
 
@@ -161,6 +172,8 @@ class RequestFuture(RequestFutureBase, Future[_T]):
 
     def __init__(self) -> None:
         super().__init__()
+        # If a caller left this lock held, the I/O thread would block forever when it sets the result.
+        self._condition = _InterruptSafeCondition()
         self._is_done = False
         # Held until the future is done. `result` waits by acquiring it.
         self._pending = threading.Lock()
@@ -188,8 +201,7 @@ class RequestFuture(RequestFutureBase, Future[_T]):
     def result(self, timeout: float | None = None) -> _T:
         if self.guard is not None and not self._is_done:
             self._check_guard(timeout)
-        # Wait on a plain lock, and not in `Future.result`. A KeyboardInterrupt in that method can leave the future's
-        # internal lock held, and the I/O thread would then block when it sets the result.
+        # Wait on a plain lock, and not in `Future.result`, whose `Condition.wait` is not safe from KeyboardInterrupt.
         started_at = time.monotonic()
         limit = math.inf if timeout is None else timeout
         while not self._is_done:
@@ -363,8 +375,8 @@ class IoThread(Driver):
         self._closing = True
         self._wake()
         if self.can_wait():
-            # The wait has a limit, because the thread may need the lock of a future that a KeyboardInterrupt has left
-            # held. At the end of the interpreter's exit, the thread no longer runs at all.
+            # The wait has a limit, because the thread may need the lock of a future that interrupted code holds.
+            # At the end of the interpreter's exit, the thread no longer runs at all.
             self._thread.join(timeout=0 if sys.is_finalizing() else _HANDLER_WAIT_S)
             if self._thread.is_alive() and not sys.is_finalizing():
                 _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
