@@ -125,12 +125,13 @@ def no_leaks(count_descriptors: bool = True) -> Any:
     gc.collect()
     gc.freeze()
     before = _descriptors()
+    old_threads = threading.enumerate()
     yield
     gc.collect()
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     # ZeroMQ closes its sockets in the background.
-    while (count_descriptors and _descriptors() > before) or _client_threads():
-        assert time.monotonic() < deadline, (before, _descriptors(), _client_threads())
+    while (count_descriptors and _descriptors() > before) or _new_client_threads(old_threads):
+        assert time.monotonic() < deadline, (before, _descriptors(), _new_client_threads(old_threads))
         time.sleep(0.002)
 
 
@@ -140,5 +141,7 @@ def _descriptors() -> int:
     return sum(stat.S_IFMT(status.st_mode) in (stat.S_IFSOCK, 0) for status in open_descriptors().values())
 
 
-def _client_threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name.startswith("ZmqRaft")]
+def _new_client_threads(old_threads: list[threading.Thread]) -> list[str]:
+    """Ignore the old threads, so that one test's leak does not fail all later tests."""
+    new_threads = [thread for thread in threading.enumerate() if thread not in old_threads]
+    return [thread.name for thread in new_threads if thread.name.startswith("ZmqRaft")]
