@@ -262,6 +262,9 @@ class PeerBase(CallerBase):
 
         The block takes no lock, and delays no command. A method that is decorated with `query` always sees a single
         revision, so it needs no such block. Neither does a coroutine between two awaits.
+
+        A task that is created in the block shares it until it ends. Other threads never do, not even with
+        `asyncio.to_thread`.
         """
         self._channel.check_process()
         return self._channel.view.reading()

@@ -457,3 +457,31 @@ def test_pin_covers_one_view_and_ends_for_inheriting_tasks(lab: Lab) -> None:
             assert (lab.app.inner.total, other.app.inner.total) == (0, 1)
         task = contextvars.copy_context()
     assert task.run(lambda: lab.app.inner.total) == 1
+
+
+def test_pin_covers_inheriting_tasks_but_no_other_thread(lab: Lab) -> None:
+    """On free-threaded Python, every new thread gets a copy of the context, as with `asyncio.to_thread`."""
+    view = lab.leader.view
+
+    def read() -> tuple[int, int, bool]:
+        with view.reading():
+            in_own_block = lab.app.inner.total
+        return lab.app.inner.total, in_own_block, view.pinned() is not None
+
+    with view.reading(), ThreadPoolExecutor(1) as thread:
+        lab.run("self.inner.add()")
+        assert contextvars.copy_context().run(read) == (0, 0, True)
+        assert thread.submit(contextvars.copy_context().run, read).result() == (1, 1, False)
+
+
+def test_thread_that_a_query_starts_reads_frozen_values() -> None:
+    app = App()
+    app.value = [1]
+    Leader(app)
+
+    def change_in_thread(self: App) -> None:
+        with ThreadPoolExecutor(1) as thread:
+            change = thread.submit(contextvars.copy_context().run, lambda: app.value.append(2))
+        assert "read-only" in str(change.exception())
+
+    app.read(change_in_thread)
