@@ -283,7 +283,10 @@ class Database(StateMachineBase):
 def serve_queries(path: str) -> None:
     """Answer each line of input with a line of JSON: the rows, or an error message. Exit if a query exceeds a limit."""
     if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_DATA, (QUERY_MEMORY, QUERY_MEMORY))
+        # The limit also counts unused address space, of which free-threaded Python reserves 1 GiB at its start.
+        data_pages = int(Path("/proc/self/statm").read_text().split()[5])
+        limit = data_pages * resource.getpagesize() + QUERY_MEMORY
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     with closing(sqlite3.connect(path, isolation_level=None)) as connection, suppress(MemoryError):
         connection.execute("PRAGMA query_only = ON")
         connection.execute("PRAGMA temp_store = MEMORY")  # so that sorting cannot fill the disk

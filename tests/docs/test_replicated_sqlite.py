@@ -21,7 +21,7 @@ from support import sqlite_peer
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url
 from support.local_cluster import wait_for
 from support.missing import linux_only
-from support.process import PYTHON, ZMQRAFT, Process, run_checked, run_process
+from support.process import PYTHON, ZMQRAFT, Process, run_checked, run_process, run_python
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import CommandError
 from zmqraft.protocol import EntryType
@@ -244,6 +244,20 @@ def test_expensive_query_is_aborted(database: Any, sql: str) -> None:
     with pytest.raises(CommandError, match="aborted"):
         database.query(statement(sql))
     assert database.query(statement("SELECT name FROM users")) == b'[["Ada"]]'
+
+
+@linux_only("a memory limit")
+def test_memory_limit_excludes_what_python_has_reserved(database: Any, tmp_path: Path) -> None:
+    """Free-threaded Python reserves more than the limit at its start."""
+    query = statement("SELECT length(hex(zeroblob(10000000)))")
+    done = run_python(
+        "import io, mmap, runpy, sys\n"
+        "reserved = mmap.mmap(-1, 1 << 30, mmap.MAP_PRIVATE)\n"
+        f"sys.stdin = io.StringIO({query.hex()!r})\n"
+        f"runpy.run_path({sqlite_peer.example.__file__!r})['serve_queries']({str(database.path)!r})\n",
+        tmp_path,
+    )
+    assert done.stdout == "[[20000000]]\n", done.stderr
 
 
 def test_full_disk_is_not_a_result(database: Any) -> None:
