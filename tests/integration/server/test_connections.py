@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,7 @@ def test_authenticated_clients_do_not_count_as_flood(tmp_path: Path) -> None:
 
 
 @linux_only("/proc")
+@pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="needs a GIL")
 def test_scans_do_not_release_gil_per_connection(tmp_path: Path) -> None:
     """Beside a busy application thread, a scan of 1,000 connections stalled the peer for longer than an election."""
     done = run_program("connections/scans_do_not_release_gil_per_connection", cwd=tmp_path)
