@@ -284,7 +284,9 @@ def test_temporary_files_are_in_the_data_directory(database: Any, tmp_path: Path
     opened: set[Path] = set()
     # SQLite deletes a temporary file as soon as it has opened it, and closes it at the commit.
     database.writer.set_trace_callback(lambda _: opened.update(deleted_files() - before))
-    assert apply(database, statement("UPDATE large SET data = hex(data)")) == [b"[]"]
+    # SQLite 3.54 needs no file for the first update of a transaction.
+    update = statement("UPDATE large SET data = hex(data)")
+    assert apply(database, update, update) == [b"[]", b"[]"]
     assert {file.parent for file in opened} == {tmp_path.resolve() / "sqlite/scratch"}
 
 
