@@ -173,7 +173,8 @@ class RequestFuture(RequestFutureBase, Future[_T]):
     def __init__(self) -> None:
         super().__init__()
         # If a caller left this lock held, the I/O thread would block forever when it sets the result.
-        self._condition = _InterruptSafeCondition()
+        # Changing its class is cheaper than creating a second condition for each call.
+        self._condition.__class__ = _InterruptSafeCondition
         self._is_done = False
         # Held until the future is done. `result` waits by acquiring it.
         self._pending = threading.Lock()
