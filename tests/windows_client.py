@@ -18,6 +18,7 @@ import tempfile
 import unittest
 from datetime import datetime
 from pathlib import Path, PurePosixPath, PureWindowsPath
+from typing import IO
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -100,8 +101,12 @@ class WithoutPeer(TestCase):
         self.assertIn(Keys(path).public, path.with_name("authorized_keys").read_text())
 
     def test_backup_finishes_its_file(self) -> None:
+        def download(_: object, file: IO[bytes], **__: object) -> mock.Mock:
+            file.write(b"\n\x1a")
+            return mock.Mock(has_alarm=False, secret_hash=b"")
+
         path = self.directory / "backup"
-        with mock.patch("zmqraft.cli.backup.download", lambda _, file: file.write(b"\n\x1a")):
+        with mock.patch("zmqraft.cli.history_source.download", download):
             self.assertEqual(main(["backup", str(path), "--url", NOBODY]), 0)
         self.assertEqual(path.read_bytes(), b"\n\x1a")
 

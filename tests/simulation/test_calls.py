@@ -196,14 +196,18 @@ def test_batch_with_foreign_entries_between_its_updates(inline: bool) -> None:
     cluster = CallCluster(inline)
     client = cluster.client
     follower = cluster.follower
+    cluster.finish(client.apply_through(follower))
     cluster.isolate_from_leader(follower)
     earlier = [client.apply() for _ in range(4)]
     cluster.finish(*earlier)
+    # Drop the follower's own requests, because the leader would split a batch that has a duplicate.
+    cluster.network.filter = lambda is_reply, source, *_: is_reply or source == cluster.current_leader.id
     batch = [client.apply_through(follower, earlier[0]), client.apply_through(follower), client.apply_through(follower)]
-    cluster.run(0.05)
+    cluster.run_until(lambda: follower.host.local_updates.last_applied == cluster.current_leader.log.last_index)
+    assert [len(request.request_ids) for request in follower.host.local_updates.pending.values()] == [3]
     cluster.network.filter = None
     cluster.finish(*batch)
-    assert client.counts["local results"] == 3
+    assert client.counts["local results"] == 4
 
 
 @both_threads

@@ -77,6 +77,8 @@ def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round
 def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     cluster, size = BlobCluster(), 4_000_000
     leader, behind, _ = cluster.settle()
+    # Start from an idle leader. One that has yet to learn the follower's capabilities sends the entry whole, and twice.
+    cluster.run(1.0)
     (cluster.wipe if is_wiped else cluster.kill)(behind.id)
     cluster.write(size)
     if compacts:

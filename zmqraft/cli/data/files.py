@@ -12,8 +12,6 @@ from typing import Any
 
 import click
 
-from zmqraft.backup.file import ALARM_WARNING, Backup, is_backup
-from zmqraft.backup.restore import restored_data
 from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, notice, to_json_value
 from zmqraft.errors import RESYNC_REMEDY
@@ -168,6 +166,8 @@ def verify(path: str, as_json: bool) -> int:
     PATH is a backup, a data directory, a log directory, or a single file in them. Also warns if the directory is
     world-readable.
     """
+    from zmqraft.backup.file import is_backup  # Importing the server would slow down the other commands.
+
     if is_backup(path):
         return _verify_backup(path, as_json)
     if (holder := _lock_holder(path)) is not None:
@@ -196,6 +196,9 @@ def verify(path: str, as_json: bool) -> int:
 
 def _verify_backup(path: str, as_json: bool) -> int:
     """Read a backup as a restore would, which raises if it is damaged."""
+    from zmqraft.backup.file import ALARM_WARNING, Backup
+    from zmqraft.backup.restore import restored_data
+
     with wrap_os_errors(f"read {path}"), open(path, "rb") as file:
         backup = Backup(file, path)
         _, summary = restored_data(backup, before=None)
