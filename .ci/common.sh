@@ -1,6 +1,23 @@
 # The start of .ci/run and .ci/weekly. It enters a copy of the tree and a new virtual environment, so that nothing is
 # left behind, and begins `system_packages` in the background.
+#
+# The caller lists its stages in `stages`. Its arguments select some of them, by default all.
 set -euo pipefail
+
+selected=("$@")
+[ $# != 0 ] || selected=("${stages[@]}")
+declare -A enabled=()
+for name in "${selected[@]}"; do
+  if ! printf '%s\n' "${stages[@]}" | grep -Fx -- "$name" >/dev/null; then
+    echo "unknown stage: $name. The stages are: ${stages[*]}" >&2
+    exit 2
+  fi
+  enabled[$name]=1
+  case $name in
+    style | types | packages | simulator) ;;
+    *) enabled[system_packages]=1 ;;
+  esac
+done
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 work=$(mktemp -d)
@@ -14,9 +31,13 @@ is_compiled() { [ -n "${ZMQRAFT_REQUIRE_EXTENSIONS:-}" ]; }
 has() { command -v "$1" >/dev/null; }
 step() { printf '\n== %s (%d s)\n' "$*" "$SECONDS"; }
 skip() { echo "SKIPPED: $*" | tee -a "$work/skipped"; }
+is_enabled() { [ -n "${enabled[$1]:-}" ]; }
+# stage NAME TITLE: the condition around a stage in the foreground.
+stage() { is_enabled "$1" && step "$2"; }
 
-# begin NICENESS FUNCTION: run a function in the background, in its own process group, with its output in a file.
+# begin NICENESS FUNCTION: run a stage in the background, in its own process group, with its output in a file.
 begin() {
+  is_enabled "$2" || return 0
   set -m
   (
     renice -n "$1" -p "$BASHPID" >/dev/null || true
@@ -31,6 +52,7 @@ begin() {
 finish() {
   local name status
   for name; do
+    is_enabled "$name" || continue
     status=0
     wait "${background[$name]}" || status=$?
     unset "background[$name]"
@@ -56,7 +78,11 @@ clean_up() {
 trap clean_up EXIT
 
 passed() {
-  step "all checks passed"
+  if [ "${selected[*]}" = "${stages[*]}" ]; then
+    step "all checks passed"
+  else
+    step "passed: ${selected[*]}"
+  fi
   [ ! -e "$work/skipped" ] || cat "$work/skipped"
 }
 

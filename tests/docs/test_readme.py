@@ -111,7 +111,7 @@ def test_ci_runs_readme_test_command() -> None:
     *_, install, test = blocks((ROOT / "README.md").read_text(encoding="utf-8"), "sh")[-1].strip().split(" && ")
     script = (ROOT / ".ci/run").read_text(encoding="utf-8").replace(" --quiet", "")
     assert f"\n{install} " in script
-    assert f"\n{test} | tee" in script
+    assert f'\nif stage tests "tests"; then\n  {test} | tee' in script
 
 
 @pytest.mark.slow
