@@ -15,7 +15,7 @@ jobs:
   all:
     name: All checks
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 300
     # As root, `.ci/run` installs Debian packages, mounts file systems and partitions networks.
     container:
       image: python:3.11-bookworm
@@ -28,6 +28,11 @@ jobs:
         with:
           node-version: 20
       - run: .ci/run
+      - if: github.event_name == 'schedule'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - if: github.event_name == 'schedule'
         run: .ci/weekly
 
@@ -42,6 +47,7 @@ jobs:
           - { os: ubuntu-latest, python: "3.14" }
           - { os: ubuntu-latest, python: "3.14t" }
           - { os: ubuntu-latest, python: "3.15" }
+          - { os: ubuntu-24.04-arm, python: "3.13" }
           - { os: macos-latest, python: "3.13" }
     env:
       ZMQRAFT_REQUIRE_EXTENSIONS: 1
@@ -60,6 +66,27 @@ jobs:
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: pytest
       - run: pytest -m slow
+
+  alpine:
+    name: The musl wheel on Alpine
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: .ci/wheels dist musllinux_1_2_x86_64
+      # The tests need Bash and GNU tools, and pip needs a compiler for dependencies without a musl wheel.
+      - run: |
+          docker run --rm --init --interactive --volume "$PWD:/src" --workdir /src \
+            --env ZMQRAFT_REQUIRE_EXTENSIONS=1 python:3.13-alpine sh -e <<'END'
+          apk add bash build-base coreutils curl linux-headers
+          pip install "$(echo dist/*.whl)[test]"
+          pytest </dev/null
+          END
 
   windows:
     name: Windows client
