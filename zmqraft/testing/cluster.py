@@ -216,7 +216,8 @@ class LocalCluster:
 
     def _check_failures(self) -> None:
         for peer in self._failed_peers():
-            raise AssertionError(f"peer {peer.id} has failed: {peer.error}") from peer.error
+            hint = f"if the test expects that, call crash({peer.id!r})"
+            raise AssertionError(f"peer {peer.id} has failed: {peer.error} ({hint})") from peer.error
 
     def _running_members(self) -> list[ZmqRaft]:
         """Return the running peers that have not been removed. Raises AssertionError if one has failed by itself."""

@@ -67,6 +67,10 @@ _TCP_INFO = struct.Struct("=44xI4xI72xQ8xI")
 #: Added to the idle time of an unauthenticated connection. It exceeds any real idle time, so such connections are
 #: evicted first.
 _UNAUTHENTICATED_PENALTY_MS = 1 << 40
+#: Without statistics: the seconds for which a send buffer must stay full before its connection counts as stalled.
+_STALL_SECONDS = 1.0
+#: Seconds after which a scan says nothing about that, because the connection may have recovered meanwhile.
+_SCAN_TTL = 5.0
 #: Seconds between memory checks. They are normally measured in CPU time of the process, so an idle process rarely wakes
 #: up. A fast client can consume 10 MiB or more between two checks.
 _WATCH_INTERVAL = 0.01
@@ -123,8 +127,8 @@ class _TcpInfo(NamedTuple):
 
 #: Stands in where the system has no statistics, so that all connections are alike, and none is too large.
 _UNKNOWN = _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=0)
-#: Without statistics: for each connection, the number of consecutive scans that have found its send buffer full.
-_blocked_counts: dict[tuple[int, _Address | None], int] = {}
+#: Without statistics: the first and the last time of the consecutive scans that have found a send buffer full.
+_blocked: dict[tuple[int, _Address | None], tuple[float, float]] = {}
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
 #: Authenticated connections by descriptor and remote address. The descriptor alone does not identify a connection,
@@ -453,8 +457,9 @@ def _tcp_info(connection: socket.socket) -> _TcpInfo | None:
 
 def disconnect_stalled() -> None:
     """Evict clients that have stopped reading, to free the replies queued for them."""
-    global _blocked_counts
-    counts = {}
+    global _blocked
+    blocked = {}
+    now = time.monotonic()
 
     def stall_score(connection: socket.socket, _: _Listener) -> int:
         """Return 0 if all data has been sent. Otherwise, return a score that grows the longer nothing is sent."""
@@ -464,14 +469,16 @@ def disconnect_stalled() -> None:
         poller.register(connection, select.POLLOUT)
         if poller.poll(0):
             return 0
-        # The send buffer of a healthy client is full at times too, so the first scan that finds it so scores 0.
+        # The send buffer of a healthy client is full at times too.
         key = (connection.fileno(), _remote_address(connection.fileno()))
-        earlier_count = _blocked_counts.get(key, 0)
-        counts[key] = earlier_count + 1
-        return earlier_count
+        first_at, last_at = _blocked.get(key, (now, now))
+        if now > last_at + _SCAN_TTL:
+            first_at = now
+        blocked[key] = (first_at, now)
+        return int(1000 * (now - first_at)) if now >= first_at + _STALL_SECONDS else 0
 
     _evict(stall_score, "too many unread replies")
-    _blocked_counts = counts
+    _blocked = blocked
 
 
 def _sleep_cpu_time(seconds: float) -> None:
