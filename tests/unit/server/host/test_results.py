@@ -71,7 +71,7 @@ def test_cache_copies_the_list_of_the_state_machine() -> None:
 def test_any_message_can_be_sent() -> None:
     (error,) = to_outcomes(decode(encode_results([failure(CommandError, "\ud800" + "x" * 10_000)])), 1)
     assert isinstance(error, CommandError)
-    assert str(error) == "?" + "x" * 4095
+    assert str(error) == "?" + "x" * 4064 + "... (cut from 10001 characters)"
 
 
 @pytest.mark.parametrize("value", [[], [b"", b"", b""], [1], [0], ["text"], [[2, "x"]], [[0]], {"a": 1}, b"x", [True]])
