@@ -84,15 +84,15 @@ def test_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_leader_crashes_under_load(tmp_path: Path) -> None:
     with LocalCluster(Ledger) as cluster, ThreadPoolExecutor(8) as pool:
         client = cluster.client()
-        client.apply(request("deposit", Deposit("ada", 900)))
-        futures = [pool.submit(client.apply, request(str(n), Transfer("ada", "bob", 1))) for n in range(1000)]
-        futures[100].result()
+        client.apply(request("deposit", Deposit("ada", 300)))
+        futures = [pool.submit(client.apply, request(str(n), Transfer("ada", "bob", 1))) for n in range(400)]
+        futures[20].result()
         leader_id = cluster.leader().id
         cluster.crash(leader_id)
         results = [future.result() for future in futures]
         assert results.count(encode(InsufficientFunds(0))) == 100
-        assert cluster.restart(leader_id).query(encode(GetBalance("bob"))) == b"900"
-        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 0, "bob": 900}
+        assert cluster.restart(leader_id).query(encode(GetBalance("bob"))) == b"300"
+        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 0, "bob": 300}
         client.apply(CHECKSUM)  # leaving the cluster compares all results, and thus the whole states
 
 

@@ -74,6 +74,8 @@ _SCAN_TTL = 5.0
 #: Seconds between memory checks. They are normally measured in CPU time of the process, so an idle process rarely wakes
 #: up. A fast client can consume 10 MiB or more between two checks.
 _WATCH_INTERVAL = 0.01
+#: The number of those intervals for which the last listener waits for the watchdog to end.
+_JOIN_ATTEMPTS = 100
 #: Limit on the size of an incomplete message, as a multiple of the maximum message size. A factor of 1 would be
 #: too low, because data in kernel buffers counts too.
 _OVERSIZE_FACTOR = 2
@@ -183,9 +185,17 @@ def track_listener(
             stopping = None if _listeners else _watchdog
             if stopping is not None:
                 _stop_watchdog.set()
-        # The watchdog sleeps on the clock of CPU time, which a blocking join would stop.
-        while stopping is not None and stopping.is_alive():
-            time.sleep(0)
+        if stopping is not None:
+            _join_watchdog(stopping)
+
+
+def _join_watchdog(watchdog: threading.Thread) -> None:
+    """Wait for the stopped watchdog. It sleeps for an interval of CPU time, which an idle process would never use."""
+    for _ in range(_JOIN_ATTEMPTS):
+        spin_until = time.process_time() + _WATCH_INTERVAL
+        while watchdog.is_alive() and time.process_time() < spin_until:
+            pass
+        watchdog.join(_WATCH_INTERVAL)
 
 
 def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:
