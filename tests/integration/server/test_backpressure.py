@@ -28,6 +28,8 @@ from zmqraft.server.transport.broadcast import BroadcastStateMachine
 RESPONSE_SIZE = 1024 * 1024
 #: Low enough for a single client to reach.
 TOTAL_SIZE_MAX = 3 * RESPONSE_SIZE
+#: A message as ZMTP frames: its id, its type and the secret.
+RAW_REQUEST = b"\1\1\1" + b"\1\x08whatever" + bytes([0, len(SECRET)]) + SECRET
 
 
 class Responder(StateMachineBase):
@@ -108,10 +110,9 @@ def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pyte
         RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as stalled,
         RawClient(peer.url) as reader,
     ):
-        request = b"\1\1\1" + b"\1\x08whatever" + bytes([0, len(SECRET)]) + SECRET
         # The kernel may buffer the first replies, and the backlog may be gone before this thread could see it.
         with pytest.raises(ConnectionError):
-            wait_for(lambda: stalled.socket.sendall(request), "the eviction")
+            wait_for(lambda: stalled.socket.sendall(RAW_REQUEST), "the eviction")
         wait_for(lambda: peer.engine.unread._sent_size < TOTAL_SIZE_MAX, "the end of the connection")
         send_requests(reader, range(1))
         assert len(reader.receive()[1]) == RESPONSE_SIZE
@@ -151,12 +152,25 @@ def test_evicts_only_the_connection_that_does_not_read(tmp_path: Path) -> None:
         reader.receive()
         connection_limits.disconnect_stalled()
         assert not peer.engine.dropped
-        request = b"\1\1\1" + b"\1\x08whatever" + bytes([0, len(SECRET)]) + SECRET
-        stalled.socket.sendall(request * 12)
+        stalled.socket.sendall(RAW_REQUEST * 12)
         wait_for(lambda: connection_limits.disconnect_stalled() or peer.engine.dropped, "the eviction")
         with contextlib.suppress(ConnectionResetError):
             while stalled.socket.recv(1 << 20):
                 pass
+
+
+def test_without_tcp_info_a_briefly_full_buffer_is_no_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_limits, "_tcp_info", lambda _: None)
+    monkeypatch.setattr(connection_limits, "_STALL_SECONDS", 2 * WAIT_TIMEOUT_S)
+    monkeypatch.setattr(connection_limits, "_blocked", {})
+    with (
+        build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Responder()) as peer,
+        RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as busy,
+    ):
+        busy.socket.sendall(RAW_REQUEST * 12)
+        wait_for(lambda: connection_limits.disconnect_stalled() or connection_limits._blocked, "a full buffer")
+        connection_limits.disconnect_stalled()
+        assert "too many unread replies" not in peer.engine.dropped
 
 
 def test_scans_descriptors_without_their_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
