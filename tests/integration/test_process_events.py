@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import linecache
 import logging
@@ -15,11 +16,14 @@ import re
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -110,6 +114,16 @@ def test_paths_are_resolved_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert [*other.iterdir()] == []
 
 
+# --- sandboxes --------------------------------------------------------------------------------------------------------
+
+
+def test_client_works_without_the_boot_clock(open_guest: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_clock = Mock(side_effect=OSError(errno.EINVAL, "no such clock"))
+    monkeypatch.setattr(time, "clock_gettime", read_clock)
+    with open_guest("Client").subject.lock("name"):
+        assert read_clock.called
+
+
 # --- signal handlers --------------------------------------------------------------------------------------------------
 
 
@@ -177,6 +191,27 @@ def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyt
         with pytest.raises(ClosedError):
             guest.call()
     assert number > 2
+
+
+@pytest.mark.parametrize("name", ["ZmqRaftSubscriber", "ZmqRaft", "Client"])
+def test_endless_wait_notices_a_signal_that_has_not_woken_it(open_guest: Opener, name: str) -> None:
+    """That happens if it arrives just before the wait, or, as here, in another thread."""
+
+    def send_signal() -> None:
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+
+    with contextlib.ExitStack() as stack:
+        if name == "Client":
+            client = stack.enter_context(contextlib.closing(Client([free_url()], secret=SECRET, timeout=None)))
+            wait = partial(client.apply, KeyValue.put, "key", 1)
+        else:
+            subject = open_guest(name).subject
+            wait = subject.wait_closed if name == "ZmqRaft" else partial(list, subject)
+        timer = threading.Timer(0.2, send_signal)
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            timer.start()
+            wait()
+        timer.join()
 
 
 def raise_in(call: Callable[[], object], number: int) -> bool:

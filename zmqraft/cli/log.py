@@ -16,6 +16,7 @@ import click
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, request_id_option
 from zmqraft.cli.output import Output, encode_data, notice
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.request_id import new_request_id
 
@@ -91,7 +92,13 @@ def _append(
             pending.put(None)
 
     threading.Thread(target=submit, name="zmqraft-append", daemon=True).start()
-    while (item := pending.get()) is not None:
+    while True:
+        try:
+            item = pending.get(timeout=SIGNAL_CHECK_INTERVAL_S)
+        except queue.Empty:
+            continue
+        if item is None:
+            return
         if isinstance(item, Exception):
             raise item
         used_id, future = item

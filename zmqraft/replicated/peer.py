@@ -14,11 +14,10 @@ from concurrent import futures
 from datetime import timedelta
 from inspect import iscoroutinefunction
 from pathlib import Path
-from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
-from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
+from zmqraft.client.io.io_thread import wait_in_steps
 from zmqraft.client.io.waiting import run
 from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,
@@ -550,15 +549,9 @@ class Peer(PeerBase, Locking):
             self._channel.open(CallThread(self._channel.session, self._options))
             self._node.start()
             started = self._node.started
-            if timeout is not None:
-                done, _ = futures.wait([started], timeout=min(seconds, TIMEOUT_MAX))
-                if not done:
+            if timeout is not None or self._wait:
+                if not wait_in_steps(lambda step: bool(futures.wait([started], step).done), seconds):
                     raise self._channel.start_timeout_error(seconds)
-                started.result()
-            elif self._wait:
-                # Wait in short steps, so that signal handlers can run.
-                while not futures.wait([started], timeout=SIGNAL_CHECK_INTERVAL_S).done:
-                    pass
                 started.result()
         except BaseException:
             self.close()

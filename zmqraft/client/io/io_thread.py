@@ -84,6 +84,15 @@ def join(thread: threading.Thread) -> None:
         thread.join()
 
 
+def wait_in_steps(wait: Callable[[float], bool], timeout: float | None = None) -> bool:
+    """Call a blocking ``wait`` with timeouts of at most `SIGNAL_CHECK_INTERVAL_S`. Return whether it has succeeded."""
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    while (remaining := deadline - time.monotonic()) > SIGNAL_CHECK_INTERVAL_S:
+        if wait(SIGNAL_CHECK_INTERVAL_S):
+            return True
+    return wait(max(remaining, 0))
+
+
 def _in_signal_handler() -> bool:
     """Return whether the caller runs inside a signal handler.
 
@@ -249,8 +258,7 @@ class ThreadSignal:
     async def wait(self, deadline: float = math.inf) -> bool:
         check_interpreter()
         self._check_can_wait()
-        remaining_s = max(deadline - time.monotonic(), 0)
-        return self._lock.acquire(timeout=min(remaining_s, threading.TIMEOUT_MAX))
+        return wait_in_steps(lambda seconds: self._lock.acquire(timeout=seconds), deadline - time.monotonic())
 
 
 class _PollInterrupt:

@@ -29,7 +29,7 @@ import zmq
 
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S, IoThread
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import RemoteProtocolError
@@ -391,7 +391,8 @@ class CallThread(IoThread):
         call.sink = waiter
         self.call(outcome)
         try:
-            waiter.lock.acquire()
+            while not waiter.lock.acquire(timeout=SIGNAL_CHECK_INTERVAL_S):
+                pass
         finally:
             # If a signal handler has interrupted the wait, this tells the session that the caller has given up.
             waiter.is_done = True
