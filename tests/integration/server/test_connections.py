@@ -45,6 +45,7 @@ def test_first_memory_check_evicts_nothing(tmp_path: Path) -> None:
     assert done.stdout == "Counter()\n", done.stderr
 
 
+@linux_only("the idle time in TCP_INFO")
 def test_evicts_unauthenticated_connections(tmp_path: Path) -> None:
     """Eviction starts only under overload, and spares idle authenticated clients."""
     done = run_program("connections/evicts_unauthenticated_connections", cwd=tmp_path)
