@@ -53,6 +53,9 @@ jobs:
       ZMQRAFT_REQUIRE_EXTENSIONS: 1
       # Like the wheels. `.ci/run` tests the other build.
       ZMQRAFT_LIMITED_API: 1
+      # As in `.ci/run`, so that no release of a dependency can block one of ours.
+      PIP_CONSTRAINT: ${{ github.workspace }}/.ci/constraints.txt
+      PIP_BUILD_CONSTRAINT: ${{ github.workspace }}/.ci/constraints.txt
     steps:
       - uses: actions/checkout@v6
         with:
@@ -78,13 +81,13 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: .ci/wheels dist musllinux_1_2_x86_64
+      - run: PIP_CONSTRAINT=$PWD/.ci/constraints.txt .ci/wheels dist musllinux_1_2_x86_64
       # The tests need Bash and GNU tools, and pip needs a compiler for dependencies without a musl wheel.
       - run: |
           docker run --rm --init --interactive --volume "$PWD:/src" --workdir /src \
             --env ZMQRAFT_REQUIRE_EXTENSIONS=1 python:3.13-alpine sh -e <<'END'
           apk add bash build-base coreutils curl linux-headers
-          pip install "$(echo dist/*.whl)[test]"
+          pip install --constraint .ci/constraints.txt "$(echo dist/*.whl)[test]"
           pytest </dev/null
           END
 

@@ -12,6 +12,8 @@ jobs:
   linux:
     name: Linux wheels, pure-Python wheel and sdist
     runs-on: ubuntu-latest
+    env:
+      PIP_CONSTRAINT: ${{ github.workspace }}/.ci/constraints.txt
     steps:
       - uses: actions/checkout@v6
         with:
