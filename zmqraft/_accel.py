@@ -86,7 +86,7 @@ EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
 #: How to get the compiled modules. pip prefers the pure wheel to compiling, unless it is told otherwise.
 COMPILE_COMMAND: Final = (
     "ZMQRAFT_REQUIRE_EXTENSIONS=1 pip install --force-reinstall --no-deps --no-cache-dir --no-binary zmqraft "
-    f"zmqraft=={VERSION} (from a checkout, replace the last argument with its path)"
+    f"zmqraft=={VERSION}  # or the path of a checkout"
 )
 #: EXTENSIONS is whether the compiled modules are in use. If they are not, PURE_REASON says why. Otherwise it is empty.
 EXTENSIONS, PURE_REASON = _choose()
