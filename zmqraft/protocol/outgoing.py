@@ -485,7 +485,9 @@ def _tcp_info(descriptor: int) -> tuple[int, ...] | None:
             # changed or closed. SOCK_NONBLOCK keeps Python from changing its flags, and `detach` keeps it open.
             borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
             try:
-                return _TCP_INFO.unpack(borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+                data = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                # Some sandboxes return only zeros, which would mean that bytes keep arriving.
+                return _TCP_INFO.unpack(data) if any(data) else None
             finally:
                 borrowed.detach()
     return None

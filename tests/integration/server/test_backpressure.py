@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import time
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,16 +89,18 @@ def test_status_bypasses_backpressure(tmp_path: Path, monkeypatch: pytest.Monkey
             client.request_message(b"whatever", timeout=0.1)
 
 
-@pytest.fixture(params=["complete", "short", "missing"])
+@pytest.fixture(params=["complete", "short", "zeros", "missing"])
 def tcp_info(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also imitate an old kernel or an emulator, and macOS."""
+    """Also imitate an old kernel or an emulator, a sandbox, and macOS."""
     if request.param == "missing":
         monkeypatch.delattr(socket, "TCP_INFO", raising=False)
         monkeypatch.setattr(outgoing, "_tcp_info", lambda _: None)
-    elif request.param == "short":
+    elif request.param != "complete":
         real = socket.socket.getsockopt
 
         def getsockopt(self: socket.socket, level: int, option: int, *size: int) -> int | bytes:
+            if size and request.param == "zeros":
+                return bytes(*size)
             return real(self, level, option, *(min(each, 104) for each in size))
 
         monkeypatch.setattr(socket.socket, "getsockopt", getsockopt)
@@ -159,18 +163,37 @@ def test_evicts_only_the_connection_that_does_not_read(tmp_path: Path) -> None:
                 pass
 
 
-def test_without_tcp_info_a_briefly_full_buffer_is_no_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("tcp_info", ["short", "zeros"], indirect=True)
+@pytest.mark.usefixtures("tcp_info")
+def test_incomplete_tcp_info_is_no_sign_of_progress() -> None:
+    """Otherwise, a request to a frozen peer would never be retried elsewhere."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        assert outgoing._tcp_info(connection.fileno()) is None
+
+
+def test_without_tcp_info_a_client_that_reads_a_backlog_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its send buffer is full in every scan."""
+    now = 0.0
+    monkeypatch.setattr(connection_limits, "time", SimpleNamespace(**{**vars(time), "monotonic": lambda: now}))
     monkeypatch.setattr(connection_limits, "_tcp_info", lambda _: None)
-    monkeypatch.setattr(connection_limits, "_STALL_SECONDS", 2 * WAIT_TIMEOUT_S)
     monkeypatch.setattr(connection_limits, "_blocked", {})
+
+    def scan() -> set[object]:
+        connection_limits.disconnect_stalled()
+        return {*connection_limits._blocked}
+
     with (
         build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Responder()) as peer,
         RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as busy,
     ):
         busy.socket.sendall(RAW_REQUEST * 12)
-        wait_for(lambda: connection_limits.disconnect_stalled() or connection_limits._blocked, "a full buffer")
-        connection_limits.disconnect_stalled()
-        assert "too many unread replies" not in peer.engine.dropped
+        wait_for(scan, "a full buffer")
+        blocked = scan()
+        now = 0.6 * connection_limits._STALL_SECONDS
+        wait_for(lambda: busy.socket.recv(1 << 16) and scan() - blocked, "a full buffer after some progress")
+        now *= 2
+        scan()
+        assert not peer.engine.dropped
 
 
 def test_scans_descriptors_without_their_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

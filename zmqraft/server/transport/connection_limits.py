@@ -46,7 +46,9 @@ from zmqraft.storage.fs.file_system import call_after_fork
 
 # Unavailable on Windows, where `check_platform` prevents peers from starting.
 with contextlib.suppress(ImportError):
+    import fcntl
     import resource
+    import termios
 
 #: The descriptor limit to request from the system, and the maximum number of connections per process.
 _CONNECTIONS_MAX = 8192
@@ -64,6 +66,8 @@ _AddressBuffer = ctypes.c_char * 28
 #: The fields that `_tcp_info` reads from Linux's struct tcp_info, in the order of `_TcpInfo`: tcpi_last_data_sent,
 #: tcpi_last_data_recv, tcpi_bytes_received and tcpi_notsent_bytes.
 _TCP_INFO = struct.Struct("=44xI4xI72xQ8xI")
+#: The socket option of macOS for the bytes in the send buffer.
+_SO_NWRITE = 0x1024
 #: Added to the idle time of an unauthenticated connection. It exceeds any real idle time, so such connections are
 #: evicted first.
 _UNAUTHENTICATED_PENALTY_MS = 1 << 40
@@ -129,8 +133,8 @@ class _TcpInfo(NamedTuple):
 
 #: Stands in where the system has no statistics, so that all connections are alike, and none is too large.
 _UNKNOWN = _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=0)
-#: Without statistics: the first and the last time of the consecutive scans that have found a send buffer full.
-_blocked: dict[tuple[int, _Address | None], tuple[float, float]] = {}
+#: Without statistics: the first and the last time of the consecutive scans that have found a send buffer equally full.
+_blocked: dict[tuple[int, _Address | None, int | None], tuple[float, float]] = {}
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
 #: Authenticated connections by descriptor and remote address. The descriptor alone does not identify a connection,
@@ -461,7 +465,17 @@ def _tcp_info(connection: socket.socket) -> _TcpInfo | None:
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         with contextlib.suppress(OSError, struct.error):
             data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            return _TcpInfo(*_TCP_INFO.unpack(data))
+            if any(data):  # Some sandboxes return only zeros.
+                return _TcpInfo(*_TCP_INFO.unpack(data))
+    return None
+
+
+def _queued_size(connection: socket.socket) -> int | None:
+    """Return the bytes in a connection's send buffer, or None if the system does not tell."""
+    with contextlib.suppress(OSError):
+        if sys.platform == "darwin":
+            return connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+        return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
     return None
 
 
@@ -479,8 +493,8 @@ def disconnect_stalled() -> None:
         poller.register(connection, select.POLLOUT)
         if poller.poll(0):
             return 0
-        # The send buffer of a healthy client is full at times too.
-        key = (connection.fileno(), _remote_address(connection.fileno()))
+        # The send buffer of a client that reads a backlog is full too, but the amount in it changes.
+        key = (connection.fileno(), _remote_address(connection.fileno()), _queued_size(connection))
         first_at, last_at = _blocked.get(key, (now, now))
         if now > last_at + _SCAN_TTL:
             first_at = now
