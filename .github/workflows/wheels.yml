@@ -43,7 +43,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: pipx run cibuildwheel --output-dir dist
+      - run: pipx run --spec cibuildwheel==4.4.0 cibuildwheel --output-dir dist
       - uses: actions/upload-artifact@v6
         with:
           name: dist-macos
