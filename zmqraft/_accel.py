@@ -84,9 +84,10 @@ def _choose() -> tuple[bool, str]:
 #: Whether the compiled modules were explicitly disabled.
 EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
 #: How to get the compiled modules. pip prefers the pure wheel to compiling, unless it is told otherwise.
-COMPILE_COMMAND: Final = (
+COMPILE_ADVICE: Final = (
+    "install a C compiler, and run this, or in a checkout, the same with a dot as the last argument: "
     "ZMQRAFT_REQUIRE_EXTENSIONS=1 pip install --force-reinstall --no-deps --no-cache-dir --no-binary zmqraft "
-    f"zmqraft=={VERSION}  # or the path of a checkout"
+    f"zmqraft=={VERSION}"
 )
 #: EXTENSIONS is whether the compiled modules are in use. If they are not, PURE_REASON says why. Otherwise it is empty.
 EXTENSIONS, PURE_REASON = _choose()

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from zmqraft._accel import COMPILE_COMMAND
+from zmqraft._accel import COMPILE_ADVICE
 from zmqraft.constants import VERSION
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
@@ -680,8 +680,7 @@ def _fallbacks(cluster: Cluster) -> Iterator[Finding]:
             "pure Python",
             tuple(ids),
             f"zmqraft could not load its compiled modules on {names(ids)}, so it runs in pure Python, and much slower.",
-            "If that is intended, set ZMQRAFT_NO_EXTENSIONS=1. Otherwise, install a C compiler, and run: "
-            + COMPILE_COMMAND,
+            f"If that is intended, set ZMQRAFT_NO_EXTENSIONS=1. Otherwise, {COMPILE_ADVICE}",
         )
 
 
