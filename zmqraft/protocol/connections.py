@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import importlib.util
+import socket
+import struct
+import sys
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -18,6 +22,8 @@ NO_DESCRIPTOR_ERRORS = (errno.EMFILE, errno.ENFILE)
 _ATTEMPTS = 200
 #: The delay between attempts, in seconds.
 _RETRY_DELAY = 0.01
+#: The position of tcpi_snd_mss in Linux's struct tcp_info. A real kernel never reports a segment size of 0.
+_SEGMENT_SIZE = slice(16, 20)
 
 #: Functions that close connections to free file descriptors, and return whether they closed any.
 reclaimers: list[Callable[[], bool]] = []
@@ -30,6 +36,19 @@ def check_platform() -> None:
     # The `resource` module exists only on Unix.
     if importlib.util.find_spec("resource") is None:
         raise ConfigurationError("a peer and its files need Linux or macOS; on other systems, use a client")
+
+
+def read_tcp_info(connection: socket.socket, layout: struct.Struct) -> tuple[int, ...] | None:
+    """Return the fields of Linux's struct tcp_info that ``layout`` selects, or None if the system lacks them.
+
+    The struct is shorter before Linux 4.6 and under emulation, and some sandboxes leave most of its fields 0.
+    """
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+        with contextlib.suppress(OSError, struct.error):
+            data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, layout.size)
+            if any(data[_SEGMENT_SIZE]):
+                return layout.unpack(data)
+    return None
 
 
 def with_descriptor(opener: Callable[[], _Result]) -> _Result:

@@ -22,6 +22,7 @@ from typing import Any, Protocol
 import zmq
 
 from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.connections import read_tcp_info
 from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, endpoint_of
 from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
@@ -480,14 +481,12 @@ def set_options(target: zmq.Socket[bytes], options: Mapping[int, int | bytes]) -
 def _tcp_info(descriptor: int) -> tuple[int, ...] | None:
     """Return the `_TCP_INFO` of one of libzmq's descriptors, or None if the system does not provide it."""
     if sys.platform == "linux":
-        with contextlib.suppress(OSError, struct.error):
+        with contextlib.suppress(OSError):
             # The descriptor belongs to libzmq, and may even have been reused for another file, so it must not be
             # changed or closed. SOCK_NONBLOCK keeps Python from changing its flags, and `detach` keeps it open.
             borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
             try:
-                data = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-                # Some sandboxes return only zeros, which would mean that bytes keep arriving.
-                return _TCP_INFO.unpack(data) if any(data) else None
+                return read_tcp_info(borrowed, _TCP_INFO)
             finally:
                 borrowed.detach()
     return None

@@ -17,6 +17,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
 from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
+from support.missing import linux_only
 from support.process import run_program
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
@@ -100,7 +101,7 @@ def tcp_info(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
         def getsockopt(self: socket.socket, level: int, option: int, *size: int) -> int | bytes:
             if size and request.param == "zeros":
-                return bytes(*size)
+                return b"\1".ljust(*size, b"\0")  # Only the state is known.
             return real(self, level, option, *(min(each, 104) for each in size))
 
         monkeypatch.setattr(socket.socket, "getsockopt", getsockopt)
@@ -171,6 +172,7 @@ def test_incomplete_tcp_info_is_no_sign_of_progress() -> None:
         assert outgoing._tcp_info(connection.fileno()) is None
 
 
+@linux_only("TIOCOUTQ")
 def test_without_tcp_info_a_client_that_reads_a_backlog_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its send buffer is full in every scan."""
     now = 0.0

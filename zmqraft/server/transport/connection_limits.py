@@ -41,7 +41,7 @@ from typing import NamedTuple, TypeVar
 
 import zmq
 
-from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, check_platform, reclaimers
+from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, check_platform, read_tcp_info, reclaimers
 from zmqraft.storage.fs.file_system import call_after_fork
 
 # Unavailable on Windows, where `check_platform` prevents peers from starting.
@@ -461,13 +461,8 @@ def _received_size(connection: socket.socket, listener: _Listener) -> int:
 
 
 def _tcp_info(connection: socket.socket) -> _TcpInfo | None:
-    """Return None on other systems than Linux, and if fields are missing, as before Linux 4.6 or under emulation."""
-    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
-        with contextlib.suppress(OSError, struct.error):
-            data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            if any(data):  # Some sandboxes return only zeros.
-                return _TcpInfo(*_TCP_INFO.unpack(data))
-    return None
+    fields = read_tcp_info(connection, _TCP_INFO)
+    return None if fields is None else _TcpInfo(*fields)
 
 
 def _queued_size(connection: socket.socket) -> int | None:
