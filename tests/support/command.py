@@ -83,7 +83,8 @@ def free_ports(count: int) -> list[int]:
     ports: list[int] = []
     while len(ports) < count:
         port = _PORTS.randrange(_PORT_MIN + _WORKER, _PORT_STOP, _WORKERS)
-        if port not in _used_ports and _is_free(port):
+        # Tests replace the ports 8000 to 8999 in examples one after another, so a replacement must not contain one.
+        if port % 10_000 // 1000 != 8 and port not in _used_ports and _is_free(port):
             _used_ports.add(port)
             ports.append(port)
     return ports

@@ -49,8 +49,9 @@ class TotalCluster(ProcessCluster):
         self.wait_until_settled()
 
     def wait_until_settled(self) -> None:
-        # The restarts of this test count as frequent elections.
-        wait_for(lambda: self.problems() <= {"diverged replicas", "frequent elections"}, "nothing but the alarm")
+        # The restarts of this test cause elections, and the disk is shared.
+        expected = {"diverged replicas", "many elections", "slow disk", "disk filling"}
+        wait_for(lambda: self.problems() <= expected, "nothing but the alarm")
 
 
 @pytest.mark.slow
@@ -114,7 +115,7 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         cluster.restart("1")
         cluster.succeed(CLEAR)
         cluster.succeed(CHECK)
-        assert cluster.run("backup -c cluster.yaml", tmp_path / "good.backup").returncode == 0
+        cluster.succeed(f"backup -c cluster.yaml {tmp_path}/good.backup")
 
 
 def _check_backup_warns(cluster: TotalCluster, file: Path) -> None:

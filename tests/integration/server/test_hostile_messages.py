@@ -182,7 +182,8 @@ def test_complete_appends_do_not_add_up_to_an_oversized_message(monkeypatch: pyt
     """Each append resets the byte count of the leader's connection, even if the commit loop receives it."""
     monkeypatch.setattr(Settings, "message_size_max", 16 * 1024)
     with LocalCluster(None, 2) as cluster:
-        follower, leader = sorted(cluster.peers.values(), key=lambda peer: peer.state == "leader")
+        leader = cluster.leader()
+        (follower,) = {*cluster.peers.values()} - {leader}
         sockets = follower._opened._sockets
         for _ in range(8):
             for _ in range(10):

@@ -252,7 +252,8 @@ def test_finds_io_threads_while_other_threads_exit() -> None:
 def test_stopping_leader_transfers_leadership() -> None:
     """Without the leader, the other peer has no quorum, so only a transfer can raise its term."""
     with LocalCluster(None, 2) as cluster:
-        follower, leader = sorted(cluster.peers.values(), key=lambda peer: peer.state == "leader")
+        leader = cluster.leader()
+        (follower,) = {*cluster.peers.values()} - {leader}
         term = follower.engine.raft.current_term
         leader.close()
         wait_for(lambda: follower.engine.raft.current_term > term, "an election")
