@@ -58,4 +58,6 @@ assert pathlib.Path(frames.__file__).is_relative_to(pathlib.Path.cwd()), frames.
 # Test parameters that select a pure-Python fallback leave nothing for the sanitizer to check.
 compiled='not ([pure] or [pure- or -pure] or -pure-)'
 # The sanitizer ends the process, so pytest must not capture its report in a file that it would show later.
-LD_PRELOAD=$libasan "$python" -m pytest -q --capture=sys -p no:cacheprovider -k "$compiled" "${tests[@]}" "$@"
+# The plugin of time-machine leaks a few objects at its start.
+LD_PRELOAD=$libasan "$python" -m pytest -q --capture=sys -p no:cacheprovider -p no:time_machine -k "$compiled" \
+  "${tests[@]}" "$@"
