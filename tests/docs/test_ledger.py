@@ -16,7 +16,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
-from support.process import Process, run_checked
+from support.process import Process, pytest_command, run_checked
 
 ROOT = Path(__file__).parents[2]
 
@@ -26,8 +26,8 @@ def ledger(tmp_path: Path) -> Path:
     return shutil.copytree(ROOT / "examples/ledger", tmp_path / "ledger")
 
 
-def test_own_tests_pass(ledger: Path) -> None:
-    assert "4 passed" in run_checked(sys.executable, "-m", "pytest", "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
+def test_own_tests_pass(ledger: Path, tmp_path: Path) -> None:
+    assert "4 passed" in run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.command import free_ports
-from support.process import NEW_CLUSTER_WARNING, run_process
+from support.process import NEW_CLUSTER_WARNING, pytest_command, run_process
 from zmqraft import ObjectLimits
 
 ROOT = Path(__file__).parent.parent.parent
@@ -35,7 +35,7 @@ def check(source: str, output: str, directory: Path, port: int) -> None:
     command: list[str | Path] = [sys.executable, "-W", "error", path]
     if count := source.count("def test_"):
         # Starlette warns about its choice of HTTP client, which depends on its version.
-        command = [sys.executable, "-m", "pytest", "-qq", "-W", "ignore:Using `httpx`", path]
+        command = [*pytest_command(directory), "-qq", "-W", "ignore:Using `httpx`", path]
         output = f"{'.' * count}  [100%]\n"
     assert output
     result = run_process(*command, cwd=directory)

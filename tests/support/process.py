@@ -170,6 +170,11 @@ def run_python(code: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[
     return run_process(sys.executable, "-c", code, cwd=cwd, env=_unset_zmqraft_variables() | env)
 
 
+def pytest_command(directory: Path) -> list[str]:
+    """Return the command for a nested pytest. By default, it would delete the temporary files of earlier runs."""
+    return [sys.executable, "-m", "pytest", f"--basetemp={directory / 'pytest'}"]
+
+
 def program(name: str) -> Path:
     """Return the path of a program in tests/programs. ``name`` has no suffix."""
     return Path(__file__).parents[1] / "programs" / f"{name}.py"
