@@ -119,7 +119,8 @@ def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pyte
         with pytest.raises(ConnectionError):
             wait_for(lambda: stalled.socket.sendall(RAW_REQUEST), "the eviction")
         wait_for(lambda: peer.engine.unread._sent_size < TOTAL_SIZE_MAX, "the end of the connection")
-        send_requests(reader, range(1))
+        # Replies to the evicted client's last requests can reach the limit once more, so retry as a client would.
+        wait_for(lambda: send_requests(reader, range(1)) or reader.socket.poll(1000), "a reply")
         assert len(reader.receive()[1]) == RESPONSE_SIZE
 
 
