@@ -35,6 +35,7 @@ from support.process import run_program
 from zmqraft import Client, ClosedError, KeyValue, Peer
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.cli.keys import create_key
+from zmqraft.cli.log import _append
 from zmqraft.client.io import io_thread
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import build_peer
@@ -193,7 +194,7 @@ def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyt
     assert number > 2
 
 
-@pytest.mark.parametrize("name", ["ZmqRaftSubscriber", "ZmqRaft", "Client"])
+@pytest.mark.parametrize("name", ["ZmqRaftSubscriber", "ZmqRaft", "Client", "log append"])
 def test_endless_wait_notices_a_signal_that_has_not_woken_it(open_guest: Opener, name: str) -> None:
     """That happens if it arrives just before the wait, or, as here, in another thread."""
 
@@ -204,6 +205,10 @@ def test_endless_wait_notices_a_signal_that_has_not_woken_it(open_guest: Opener,
         if name == "Client":
             client = stack.enter_context(contextlib.closing(Client([free_url()], secret=SECRET, timeout=None)))
             wait = partial(client.apply, KeyValue.put, "key", 1)
+        elif name == "log append":
+            end_of_input = threading.Event()
+            stack.callback(end_of_input.set)
+            wait = partial(list, _append(Mock(), iter(end_of_input.wait, True), WAIT_TIMEOUT_S, None))
         else:
             subject = open_guest(name).subject
             wait = subject.wait_closed if name == "ZmqRaft" else partial(list, subject)
