@@ -25,7 +25,7 @@ from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import Protocols, encode_uint, outgoing
 from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.clients import backpressure
-from zmqraft.server.transport import connection_limits
+from zmqraft.server.transport import connection_limits, sockets
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 
 RESPONSE_SIZE = 1024 * 1024
@@ -110,6 +110,8 @@ def tcp_info(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.usefixtures("tcp_info")
 def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backpressure, "TOTAL_SIZE_MAX", TOTAL_SIZE_MAX)
+    # Otherwise the kernel would close the connection too, even without an eviction.
+    monkeypatch.setattr(sockets, "DEAD_CONNECTION_TIMEOUTS", outgoing.KEEPALIVE)
     with (
         build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Responder()) as peer,
         RawConnection(int(peer.url.rpartition(":")[2]), b"DEALER") as stalled,
