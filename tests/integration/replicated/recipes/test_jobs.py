@@ -53,8 +53,11 @@ class Inbox(Replicated):
 
 
 def waiting(peer: Peer) -> int:
+    """Return how many callers are in the longest line for a queue."""
     leader = peer._node.member._leader
-    return 0 if leader is None else len(leader.reads._waiters._polls)
+    # Do not count `_polls`. For a moment, it also has the poll with which a caller stops waiting.
+    lines = {} if leader is None else leader.reads._waiters._lines.copy()
+    return max(map(len, lines.values()), default=0)
 
 
 def empty_executions(peer: Peer, name: str) -> int:
