@@ -8,6 +8,8 @@ import select
 import socket
 from collections.abc import Callable, Iterator, Sequence
 
+import zmq
+
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import GREETING, RawConnection, hostile_messages
 from support.local_cluster import RawClient
@@ -54,6 +56,17 @@ def garbage(url: str, count: int = 20_000) -> Iterator[None]:
             for message in hostile_messages(1, count // 2, secret, (b"1", b"2", b"3")):
                 client.send(*message)
                 yield
+            _drain(client)
+
+
+def _drain(client: RawClient) -> None:
+    """Wait until libzmq has sent or dropped all queued messages.
+
+    libzmq 4.3.5 aborts the process if a connection is reset while its socket is being closed with a multipart message
+    half sent (session_base.cpp, "Resource temporarily unavailable").
+    """
+    tracker = client.socket.send(zmq.Frame(b"last", copy=False, track=True), track=True)
+    tracker.wait(WAIT_TIMEOUT_S)
 
 
 def unread_replies(url: str, clients: int = 8, count: int = 800) -> Iterator[None]:
