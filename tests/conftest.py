@@ -79,6 +79,8 @@ def _core_count() -> int:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # The replacement of a crashed xdist worker would get the ports of a running one (see `free_ports`).
+    config.option.maxworkerrestart = "0"
     # The tests start hundreds of processes, and each would compile the same modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if COMPILED not in BUILDS:
