@@ -11,12 +11,11 @@ from dataclasses import replace
 from random import Random
 from typing import Any, NoReturn
 
-from support.executors import NO_DATA, START_US
-from zmqraft import Client, ObjectLimits
-from zmqraft.errors import RequestTimeoutError
+from support.executors import NO_DATA, START_US, reloaded
+from zmqraft import Client, CommandError, ObjectLimits, Peer, RequestTimeoutError
 from zmqraft.replicated import compatibility
 from zmqraft.replicated.caller.call_queue import QUERY, Call
-from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.caller.calls import CallerBase, Channel
 from zmqraft.replicated.caller.session import Routine
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.inline import InlineLeader
@@ -24,7 +23,9 @@ from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.leader.round import state_size
 from zmqraft.replicated.leader.services import reject
 from zmqraft.replicated.messages import POSTPONED
-from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView, View
 
@@ -104,26 +105,61 @@ class InlineCluster:
 
     def client(self, catalog: Catalog, types: Iterable[type], random: Random) -> Client:
         """Return a client with the code of a catalog. It need not be closed."""
-        return _Client(_Connection(self), catalog, types, random)
+        client = _Client(_Connection(self).channel(random), types)
+        # Searching the classes again for a new codec would take most of a test's time.
+        for definition in catalog.definitions.values():
+            root = definition.classes[definition.name]
+            for cls in definition.classes.values():
+                client._codecs.update({(root, base): definition.codec for base in cls.__mro__})
+        return client
 
     def _start(self, catalog: Catalog, store: Store, wall_us: int) -> None:
         self.leader = InlineMember(self, catalog, self._limits, store, wall_us)
         self.leader.run()
 
 
+class InlinePeer(Peer):
+    """The `Peer` of a new `InlineCluster`. It cannot wait or watch, and is neither started nor closed."""
+
+    def __init__(self, objects: Objects, **limits: Any) -> None:
+        CallerBase.__init__(self, timeout=None)
+        catalog = catalog_of(objects)
+        self.cluster = InlineCluster(catalog, ObjectLimits(**limits))
+        self._commands = {}
+        self._channel = _Connection(self.cluster).channel(Random(0))
+        self._channel.views = []
+        self._adopt(catalog)
+
+    def client(self) -> Client:
+        return _Client(_Connection(self.cluster).channel(self._channel.random), types=())
+
+    def pass_time(self, seconds: float) -> None:
+        """Advance the cluster time. Raises CommandError if a timer has failed or cannot run."""
+        self.cluster.pass_time(seconds)
+        for name in timers.PROBLEMS.values():
+            for _, timer in timers.list_timers(self.cluster.store.spaces, name):
+                raise CommandError(timer.error)
+
+    def deploy(self, objects: Objects) -> None:
+        """Restart from a snapshot, with other objects. Raises CommandError if their migration fails."""
+        self.cluster.leader.store = reloaded(self.cluster.store)
+        self.cluster.restart(catalog := catalog_of(objects))
+        self._adopt(catalog)
+        for failure in self.cluster.leader.executor.failures.values():
+            raise CommandError(failure)
+
+    def _adopt(self, catalog: Catalog) -> None:
+        view = View(catalog, lambda: self.cluster.store, lambda: self.cluster.leader.wall_seconds())
+        view.adopt(catalog)
+        self._channel.views.append(view)
+
+
 class _Client(Client):
-    def __init__(self, connection: _Connection, catalog: Catalog, types: Iterable[type], random: Random) -> None:
-        self._driver_type = lambda *_: connection
+    def __init__(self, channel: Channel, types: Iterable[type]) -> None:
+        self._driver_type = lambda *_: channel.driver
         super().__init__(["127.0.0.1:1"], secret="unused", types=types)
         self._channel.close()
-        self._channel = Channel(connection)
-        self._channel.driver = connection
-        self._channel.random = random
-        # Searching the classes again for a new codec would take most of a test's time.
-        for definition in catalog.definitions.values():
-            root = definition.classes[definition.name]
-            for cls in definition.classes.values():
-                self._codecs.update({(root, base): definition.codec for base in cls.__mro__})
+        self._channel = channel
 
 
 class _Connection:
@@ -135,6 +171,12 @@ class _Connection:
     def __init__(self, cluster: InlineCluster) -> None:
         self.on_close: dict[object, None] = {}
         self._cluster = cluster
+
+    def channel(self, random: Random) -> Channel:
+        channel = Channel(self)
+        channel.driver = self
+        channel.random = random
+        return channel
 
     def now(self) -> float:
         return 0.0

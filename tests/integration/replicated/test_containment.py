@@ -11,15 +11,14 @@ import msgpack
 import pytest
 
 from support.applications import KeyValueCluster
-from support.embedded import HOOKS, EmbeddedCluster, Shop
-from support.local_cluster import RELAXED_TIMEOUTS, RawClient, wait_for
+from support.embedded import EmbeddedCluster
+from support.local_cluster import RELAXED_TIMEOUTS, RawClient
 from support.process import program_text
 from support.process_cluster import SECRET
 from zmqraft import (
     AccessDeniedError,
     Client,
     DecodeError,
-    KeyValue,
     Replicated,
     RequestError,
     SchemaError,
@@ -93,17 +92,6 @@ module.Settings = functools.partial(module.Settings, **{RELAXED_TIMEOUTS})
             assert request(client, batch).value == (result,)
         assert cluster.evaluate(leader_id, "peer.apply(pages.split, 1, 1)") == 2
         assert len(aborts()) == 1
-
-
-def test_failing_timer_does_not_stop_expiry(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
-    HOOKS["schedule"], HOOKS["fail"] = lambda shop: shop.call_later(0, shop.call, "fail"), lambda _: min([])
-    peer, (shop, store) = single.start(lambda: [Shop(), KeyValue()])
-    peer.apply(shop.call, "schedule")
-    peer.apply(store.put, "session", "valid", ttl=0.05)
-    wait_for(lambda: "session" not in store, "the expiry")
-    assert "a timer for Shop.call failed and will be retried: ValueError" in caplog.text
-    HOOKS["fail"] = lambda shop: shop.add()
-    wait_for(lambda: shop.total == 1, "the retry")
 
 
 def test_writer_cannot_forge_internal_entries(tmp_path: Path) -> None:

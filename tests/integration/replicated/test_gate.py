@@ -42,8 +42,8 @@ class Amounts(Replicated):
         self.amounts[key] = amount
 
     @command
-    def put_later(self, key: str, amount: int, delay: float = 0) -> None:
-        self.call_later(delay, self.put, key, amount)
+    def put_later(self, key: str, amount: int) -> None:
+        self.call_later(0, self.put, key, amount)
 
     @query
     def get(self, key: str) -> int | None:
@@ -179,25 +179,6 @@ def test_code_sees_only_data_of_its_version(tmp_path: Any, kind: str, cls: type,
                 assert access(peer, 2, instance).query("get", "tea") == 1200
 
 
-def test_timer_runs_only_with_the_code_of_its_data() -> None:
-    old, new = (top_level(Amounts, version, False) for version in (1, 2))
-    with MemoryPeer(app := old()) as peer:
-        peer.apply(app.put_later, "tea", 12, 60)
-        peer.deploy(new())
-        peer.deploy(old())
-        peer.pass_time(60)
-        peer.deploy(app := new())
-        assert app.amounts == {"tea": 1200}
-
-
-def test_path_of_a_nested_object_is_refused() -> None:
-    with MemoryPeer(top_level(KeyValue, 1, True)()) as peer, peer.client() as client:
-        with pytest.raises(ValueError, match=r"use client\.nested\(App, 'inner'\)"):
-            client.options(object="App.inner")
-        with pytest.raises(SchemaError, match=r"can name one with nested\(App, 'inner'\)"):
-            client.query(KeyValue.get, "tea")
-
-
 @contextlib.contextmanager
 def working(queue: Any, caller: Any, run: Callable[[Any], object]) -> Iterator[None]:
     def work() -> None:
@@ -270,16 +251,6 @@ def test_version_mismatch_in_a_job_uses_no_attempt(version: int, is_local: bool)
         assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)] * 2
 
 
-def test_exception_that_is_caused_by_its_own_group_fails_only_its_job() -> None:
-    with MemoryPeer(jobs := JobQueue()) as peer:
-        peer.apply(jobs.put, "x", attempts=1)
-        for job in jobs.consume(peer, wait=0):
-            with job:
-                error = KeyError("x")
-                raise error from ExceptionGroup("tasks", [error])
-        assert jobs.counts()["dead"] == 1
-
-
 def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause() -> None:
     async def put(client: Any) -> None:
         try:
@@ -302,16 +273,6 @@ def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause() -> None:
             assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)]
 
     asyncio.run(main())
-
-
-def test_call_of_a_missing_object_fails_its_job() -> None:
-    """That is a SchemaError, too, but no deploy may ever end it."""
-    with MemoryPeer(jobs := JobQueue()) as peer, peer.client() as client:
-        peer.apply(jobs.put, "x", attempts=1)
-        for job in jobs.consume(peer, wait=0):
-            with job:
-                client.apply(Amounts.put, "tea", 12)
-        assert "SchemaError" in jobs.dead_letters()[0].error
 
 
 def test_incompatible_worker_leaves_the_jobs_alone(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,114 +1,19 @@
-"""Misuse of peers, clients and objects raises errors that name the remedy."""
+"""Misuse that only a running peer or client can detect raises errors that name the remedy."""
 
 from __future__ import annotations
-
-from collections import deque
-from collections.abc import Callable, Iterator
-from functools import cached_property
-from typing import Any
 
 import pytest
 
 from support.command import free_ports
 from support.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, timeout_error
-from zmqraft import Client, ClosedError, Observer, Peer, Replicated, command, query
-
-URLS = {"a": "127.0.0.1:8047"}
+from zmqraft import Client, ClosedError
 
 
-def new_peer(*arguments: Any, **options: Any) -> Peer:
-    return Peer(*arguments, **{"data_dir": "never used", "secret": SECRET, **options})
-
-
-async def waits(self: Shop) -> None: ...
-def takes_any(self: Shop, *args: int) -> None: ...
-def takes_nothing() -> None: ...
-
-
-@pytest.mark.parametrize(
-    ("create", "message"),
-    [
-        (lambda: new_peer("a", URLS, Shop), r"expected an instance of a Replicated subclass, such as Counter\(\)"),
-        (lambda: new_peer("a", URLS, None), "expected an instance of a Replicated subclass"),
-        (lambda: new_peer("a", URLS, [Shop(), Shop()]), "pass a dict that gives each one a name"),
-        (lambda: new_peer("a", URLS, dict.fromkeys("xy", Shop())), "y is the same object as x"),
-        (lambda: new_peer("a", URLS, {"x.y": Shop()}), "must be a string without '.'"),
-        (lambda: new_peer("a", Shop(), URLS), r"must be a dict of their ids and addresses, like \{'a': "),
-        (lambda: new_peer("b", URLS, Shop()), r"'b' is not in the list of peers \(a\)"),
-        (lambda: new_peer("a", URLS, Shop(), timeout="3"), "must be a positive number of seconds, not '3'"),
-        (lambda: new_peer("a", URLS, Shop(), types=Item), "types must be a list of classes"),
-        (lambda: new_peer("a", URLS, Shop(), limits={"command_timeout": 1}), r"limits must be an ObjectLimits"),
-        (lambda: Observer({}, Shop(), secret=SECRET), r"must be a dict .*, not \{\}"),
-        (lambda: Client([], secret=SECRET), "needs the URL of at least one peer"),
-        (lambda: Client(URLS), "pass keys .* or a secret"),
-        (lambda: command(waits), "waits: a command cannot be a coroutine"),
-        (lambda: query(waits), "waits: a query cannot be a coroutine"),
-        (lambda: command(takes_any), "must be an ordinary parameter with a name"),
-        (lambda: command(takes_nothing), "takes_nothing lacks the parameter self"),
-        (lambda: command(staticmethod(waits)), "write @command directly above its `def`"),
-        (lambda: type("Jobs", (Replicated,), {"queue": deque()}), "Jobs.queue is a class attribute, .* in __init__"),
-        (lambda: type("Jobs", (Replicated,), {"count": cached_property(len)}), "change the state .*; use @property"),
-        (lambda: type("Jobs", (Replicated,), {"version": "2"}), "Jobs.version must be a positive integer, not '2'"),
-    ],
-)
-def test_invalid_definition(create: Callable[[], object], message: str) -> None:
-    with pytest.raises((TypeError, ValueError), match=message):
-        create()
-
-
-def test_rejected_arguments_leave_objects_plain() -> None:
-    with pytest.raises(ValueError, match="timeout"):
-        new_peer("a", URLS, shop := Shop(), timeout=0)
-    assert shop.add() == 1
-
-
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedCluster]:
-    with EmbeddedCluster(tmp_path_factory.mktemp("misuse"), "a") as cluster:
-        cluster.start()
-        yield cluster
-
-
-@pytest.mark.parametrize(
-    ("call", "message"),
-    [
-        (lambda peer, shop: peer.apply(shop.get_total), "needs a @command of an object"),
-        (lambda peer, shop: peer.apply(Shop.add), "such as counter.add, not <command Shop.add of the class>"),
-        (lambda peer, shop: peer.apply(Shop().add), "not one of the objects that were passed to this peer"),
-        (lambda peer, shop: peer.apply(shop.add()), r"Shop.add\(\) cannot be called outside a command; use peer.apply"),
-        (lambda peer, shop: setattr(shop, "total", 1), "Shop.total is read-only outside a command"),
-        (lambda peer, shop: peer.apply(shop.put), r"put\(\): missing a required argument: 'item'"),
-        (lambda peer, shop: peer.apply(shop.put, object()), "arguments of Shop.put: .*object"),
-        (lambda peer, shop: peer.apply(shop.call, "object"), "the result of Shop.call: .*object"),
-        (lambda peer, shop: peer.apply(shop.call, "apply"), "call another command like an ordinary method"),
-        (lambda peer, shop: peer.apply(shop.call, "refresh"), "a command cannot use a peer"),
-        (lambda peer, shop: peer.apply(shop.call, "global"), "can only access replicated state through self"),
-        (lambda peer, shop: next(peer.changes(Shop())), "not one of the objects that were passed to this peer"),
-        (lambda peer, shop: peer.options(timeout=0), "must be a positive number of seconds, not 0"),
-        (lambda peer, shop: peer.options(idempotency_key=5), "idempotency_key must be a string, not 5"),
-        (lambda peer, shop: peer.on("leaders", print), "there is no event 'leaders', only 'leader' and 'error'"),
-        (lambda peer, shop: peer.on("leader", waits), "must be a plain function"),
-        (lambda peer, shop: peer.drop(shop), "needs the name of an object"),
-        (lambda peer, shop: new_peer("a", URLS, shop), "already belongs to a peer; create a new object"),
-    ],
-)
-def test_invalid_call_of_peer(running: EmbeddedCluster, call: Callable[[Peer, Shop], object], message: str) -> None:
-    peer, shop = running["a"]
-    HOOKS["object"] = lambda _: object()
-    HOOKS["apply"] = lambda _: peer.apply(shop.add)
+def test_call_in_a_command_or_after_close(single: EmbeddedCluster) -> None:
+    peer, shop = single.start()
     HOOKS["refresh"] = lambda _: peer.refresh()
-    HOOKS["global"] = lambda _: shop.total
-    with pytest.raises((TypeError, ValueError, RuntimeError), match=message):
-        call(peer, shop)
-
-
-def test_invalid_call_of_client(running: EmbeddedCluster) -> None:
-    with running.client() as client:
-        for wrong in (running.objects["a"].add, Shop.get_total, len):
-            with pytest.raises(TypeError, match="needs a @command of a class"):
-                client.apply(wrong)
-        with pytest.raises(TypeError, match="needs a @query of a class"):
-            client.query(Shop.add)
+    with single.client() as client, pytest.raises(RuntimeError, match="a command cannot use a peer"):
+        peer.apply(shop.call, "refresh")
     with pytest.raises(ClosedError, match="the client is closed"):
         client.query(Shop.get_total)
 

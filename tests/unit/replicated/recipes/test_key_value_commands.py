@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pydoc
-from collections.abc import Iterator
 from dataclasses import make_dataclass
 from random import Random
 from typing import Any
@@ -11,12 +10,12 @@ from typing import Any
 import pytest
 
 from support.executors import Leader
+from support.inline_cluster import InlinePeer
 from zmqraft import DecodeError, KeyValue, LeaseLostError, Replicated, command
 from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.objects import steady_time_us
-from zmqraft.testing import MemoryPeer
 
 
 @pytest.fixture
@@ -25,12 +24,11 @@ def kv() -> KeyValue:
 
 
 @pytest.fixture
-def peer(kv: KeyValue) -> Iterator[MemoryPeer]:
-    with MemoryPeer(kv) as peer:
-        yield peer
+def peer(kv: KeyValue) -> InlinePeer:
+    return InlinePeer(kv)
 
 
-def test_compare_and_swap(peer: MemoryPeer, kv: KeyValue) -> None:
+def test_compare_and_swap(peer: InlinePeer, kv: KeyValue) -> None:
     first = peer.apply(kv.put, "a", [1])
     assert kv.get_with_revision("a") == ([1], first)
     assert peer.apply(kv.put, "a", 2, revision=0) == 0
@@ -54,7 +52,7 @@ def test_compare_and_swap(peer: MemoryPeer, kv: KeyValue) -> None:
     ],
 )
 def test_rejects_invalid_put(
-    peer: MemoryPeer, kv: KeyValue, arguments: dict[str, Any], error: type[Exception], message: str
+    peer: InlinePeer, kv: KeyValue, arguments: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     peer.apply(kv.put, "a", "old", ttl=5)
     with pytest.raises(error, match=message):
@@ -64,14 +62,14 @@ def test_rejects_invalid_put(
     assert "a" not in kv
 
 
-def test_only_latest_ttl_counts(peer: MemoryPeer, kv: KeyValue) -> None:
+def test_only_latest_ttl_counts(peer: InlinePeer, kv: KeyValue) -> None:
     peer.apply(kv.update, dict.fromkeys(("short", "kept", "longer", "recreated"), 1), ttl=1)
     peer.apply(kv.put, "kept", 2)
     peer.apply(kv.put, "longer", 2, ttl=5)
     assert peer.apply(kv.put, "short", 2, revision=0) == 0
     peer.apply(kv.delete_prefix, "recreated")
     peer.apply(kv.put, "recreated", 2)
-    assert peer._node.replica.state.store.space(timers.TIMERS).length == 1
+    assert peer.cluster.store.space(timers.TIMERS).length == 1
     peer.pass_time(2)
     assert [*kv.items()] == ["kept", "longer", "recreated"]
     peer.pass_time(3)
@@ -79,7 +77,7 @@ def test_only_latest_ttl_counts(peer: MemoryPeer, kv: KeyValue) -> None:
 
 
 def test_postponed_deadline_leaves_the_index_alone(
-    peer: MemoryPeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch
+    peer: InlinePeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer.apply(kv.update, {"a": 1, "b": 1}, ttl=2)
     index = [*kv._due]
@@ -100,7 +98,7 @@ def test_postponed_deadline_leaves_the_index_alone(
     assert not (kv._due)
 
 
-def test_scans_in_pages(peer: MemoryPeer, kv: KeyValue) -> None:
+def test_scans_in_pages(peer: InlinePeer, kv: KeyValue) -> None:
     revisions = {key: peer.apply(kv.put, key, key.upper()) for key in ("b/3", "a", "b/1", "b/2", "b/4", "c")}
     items = [(key, key.upper(), revisions[key]) for key in sorted(revisions)]
     assert kv.scan("b/", limit=2) == (items[1:3], "b/3", kv.revision)
@@ -111,7 +109,7 @@ def test_scans_in_pages(peer: MemoryPeer, kv: KeyValue) -> None:
         kv.scan(limit=0)
 
 
-def test_prefix_deletion_is_atomic_and_bounded(peer: MemoryPeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefix_deletion_is_atomic_and_bounded(peer: InlinePeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_value, "_DELETE_COUNT_MAX", 3)
     peer.apply(kv.update, dict.fromkeys(("a", "b/1", "b/2", "b/3", "b/4", "b/5", "c"), 1))
     for limit in (None, 4):
@@ -122,7 +120,7 @@ def test_prefix_deletion_is_atomic_and_bounded(peer: MemoryPeer, kv: KeyValue, m
     assert [*kv] == ["a", "c"]
 
 
-def test_behaves_like_dict(peer: MemoryPeer, kv: KeyValue, seed: int) -> None:
+def test_behaves_like_dict(peer: InlinePeer, kv: KeyValue, seed: int) -> None:
     random, expected = Random(seed), dict[str, tuple[int, int]]()
     for number in range(500):
         key = random.choice("abcdefgh")

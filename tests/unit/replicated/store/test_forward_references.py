@@ -9,9 +9,9 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from support.inline_cluster import InlinePeer
 from zmqraft.replicated.node.owner import code_digest
 from zmqraft.replicated.store.codec.discovery import field_types, find_classes
-from zmqraft.testing import MemoryPeer
 
 IMPORTS = """
 from dataclasses import dataclass
@@ -71,13 +71,12 @@ def load(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Loa
 @pytest.mark.parametrize("kind", KINDS)
 def test_commands_and_queries(load: Load, kind: str) -> None:
     app = load(SHOP + ITEM.format(kind))
-    shop = app.Shop()
     item = app.Item(["new"], 1, None)
-    with MemoryPeer(shop) as peer:
-        assert peer.apply(shop.add, item) == item
-        assert shop.all() == [item]
-        with pytest.raises(TypeError, match="missing a required argument"):
-            peer.apply(shop.add)
+    peer = InlinePeer(shop := app.Shop())
+    assert peer.apply(shop.add, item) == item
+    assert shop.all() == [item]
+    with pytest.raises(TypeError, match="missing a required argument"):
+        peer.apply(shop.add)
 
 
 def test_annotation_may_be_any_expression(load: Load) -> None:
@@ -90,8 +89,8 @@ class Shop(Replicated):
     def add(self, count: Annotated[int, dict(**LIMITS), f"within {LIMITS}", ", ".join(LIMITS)]) -> int:
         return count
 """
-    with MemoryPeer(shop := load(source).Shop()) as peer:
-        assert peer.apply(shop.add, 1) == 1
+    peer = InlinePeer(shop := load(source).Shop())
+    assert peer.apply(shop.add, 1) == 1
 
 
 @pytest.mark.parametrize(

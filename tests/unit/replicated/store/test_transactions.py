@@ -103,6 +103,7 @@ def lab() -> Lab:
         ("self.backup = self.table", ValueError, r"App\.backup: it is the same Table as App\.table; use a copy"),
         ("self.table = self.backup = {'b': 1}", ValueError, r"cannot store App\.backup.*cop"),
         ("self.value = [[1]]; self.queue = self.value[0]", ValueError, r"App\.queue: its list is in two places"),
+        ("self.value = {1: {}}; self.inner.total = {2: self.value[1]}", ValueError, "the same dict is in two places"),
         ("self.table = None", TypeError, r"App\.table is stored as a table.*upgrade\(\)"),
         ("self.queue = Table()", TypeError, r"App\.queue is stored as a queue"),
         ("self.inner = Inner()", TypeError, r"App\.inner is a nested object, which cannot be replaced"),

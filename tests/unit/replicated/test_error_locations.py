@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
+from support.inline_cluster import InlinePeer
 from zmqraft import CommandError, Replicated, Table, command, query
-from zmqraft.testing import MemoryPeer
 
 
 class Endpoint(BaseModel):
@@ -55,21 +55,21 @@ def check_locations(text: str, fault: str, method: Any) -> None:
 @pytest.mark.parametrize("fault", FAULTS)
 def test_command_query_and_timer(fault: str, caplog: pytest.LogCaptureFixture) -> None:
     change = Hub.change.method.function
-    with MemoryPeer(hub := Hub(), timeout=None) as peer, peer.client() as client:
-        with pytest.raises((AttributeError, TypeError)) as raised:
-            peer.apply(hub.change, fault)
-        check_locations(" ".join(raised.value.__notes__), fault, change)
-        check_locations(next(each for each in caplog.messages if "seems to have a bug" in each), fault, change)
+    peer = InlinePeer(hub := Hub())
+    with pytest.raises((AttributeError, TypeError)) as raised:
+        peer.apply(hub.change, fault)
+    check_locations(" ".join(raised.value.__notes__), fault, change)
+    check_locations(next(each for each in caplog.messages if "seems to have a bug" in each), fault, change)
 
-        with pytest.raises((AttributeError, TypeError)) as raised:
-            client.query(Hub.read, fault)
-        check_locations(" ".join(raised.value.__notes__), fault, Hub.read.method.function)
+    with pytest.raises((AttributeError, TypeError)) as raised:
+        peer.client().query(Hub.read, fault)
+    check_locations(" ".join(raised.value.__notes__), fault, Hub.read.method.function)
 
-        peer.apply(hub.plan, fault)
-        with pytest.raises(CommandError) as failed:
-            peer.pass_time(1)
-        check_locations(str(failed.value), fault, change)
-        check_locations(next(each for each in caplog.messages if "a timer for" in each), fault, change)
+    peer.apply(hub.plan, fault)
+    with pytest.raises(CommandError) as failed:
+        peer.pass_time(1)
+    check_locations(str(failed.value), fault, change)
+    check_locations(next(each for each in caplog.messages if "a timer for" in each), fault, change)
 
 
 def test_upgrade(caplog: pytest.LogCaptureFixture) -> None:
@@ -79,8 +79,8 @@ def test_upgrade(caplog: pytest.LogCaptureFixture) -> None:
         def upgrade(self, old_version: int) -> None:
             FAULTS["pydantic"]()
 
-    with MemoryPeer(Hub(), timeout=None) as peer, pytest.raises(CommandError) as raised:
-        peer.deploy({"Hub": Upgraded()})
+    with pytest.raises(CommandError) as raised:
+        InlinePeer(Hub()).deploy({"Hub": Upgraded()})
     check_locations(str(raised.value), "pydantic", Upgraded.upgrade)
     check_locations(next(each for each in caplog.messages if "Hub.upgrade" in each), "pydantic", Upgraded.upgrade)
 
@@ -90,6 +90,6 @@ def test_application_that_is_installed_as_a_package() -> None:
     names = {"__name__": __name__, "Replicated": Replicated, "command": command, "Endpoint": Endpoint}
     exec(compile(source, "/venv/site-packages/shop.py", "exec"), names)
     shop = names["Shop"]()  # type: ignore[operator]
-    with MemoryPeer(shop, timeout=None) as peer, pytest.raises(AttributeError) as raised:
-        peer.apply(shop.sell)
+    with pytest.raises(AttributeError) as raised:
+        InlinePeer(shop).apply(shop.sell)
     assert raised.value.__notes__[-1].endswith(" at /venv/site-packages/shop.py:4")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -11,8 +11,8 @@ from django.test import override_settings
 
 from support.django_settings import configure_django
 from support.executors import Leader
-from support.local_cluster import wait_for
-from zmqraft import DiskFullError, JobQueue, KeyValue, ObjectLimits, QuotaExceededError, Replicated, Table, command
+from support.inline_cluster import InlinePeer
+from zmqraft import DiskFullError, JobQueue, KeyValue, QuotaExceededError, Replicated, Table, command
 from zmqraft.contrib.connection import Connection
 from zmqraft.contrib.django import RaftCache, SessionStore
 from zmqraft.contrib.limits import RaftStorage
@@ -20,7 +20,6 @@ from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import Store
-from zmqraft.testing import MemoryPeer
 
 QUOTA = 100_000
 
@@ -53,23 +52,18 @@ def shop() -> Shop:
 
 
 @pytest.fixture
-def peer(shop: Shop) -> Iterator[MemoryPeer]:
-    with MemoryPeer([shop, KeyValue()], limits=ObjectLimits(state_size=QUOTA), timeout=None) as peer:
-        yield peer
+def peer(shop: Shop) -> InlinePeer:
+    return InlinePeer([shop, KeyValue()], state_size=QUOTA)
 
 
 @pytest.fixture(params=["disk", "quota"])
-def fill(request: pytest.FixtureRequest, peer: Any, shop: Shop) -> Callable[[], object]:
-    def fill_disk() -> None:
-        member = peer._node.member
-        member.peer.engine.log.spare_size = lambda: 1 << 30
-        member.peer.engine.log.shortage = lambda _: "1 KiB is free"
-        wait_for(member.executor._host.shortage, "the shortage")
-
-    return fill_disk if request.param == "disk" else lambda: peer.apply(shop.store, "filler", 2 * QUOTA)
+def fill(request: pytest.FixtureRequest, peer: InlinePeer, shop: Shop) -> Callable[[], object]:
+    if request.param == "disk":
+        return lambda: setattr(peer.cluster, "is_disk_full", True)
+    return lambda: peer.apply(shop.store, "filler", 2 * QUOTA)
 
 
-def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+def test_workers_drain_the_queue(peer: InlinePeer, shop: Shop, fill: Callable[[], object]) -> None:
     jobs, runs = shop.jobs, []
     ids = {name: peer.apply(jobs.put, name, attempts=2, timeout=5) for name in ("ok", "fail", "hang", "unwanted")}
     fill()
@@ -90,7 +84,7 @@ def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[]
     assert peer.apply(jobs.retry, ids["fail"])
 
 
-def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop: Shop) -> None:
+def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: InlinePeer, shop: Shop) -> None:
     ids: list[int] = []
     with pytest.raises(QuotaExceededError, match=r"uses 9\d% of its quota"):
         ids.extend(peer.apply(shop.jobs.put, bytes(3000)) for _ in range(100))
@@ -101,7 +95,7 @@ def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop:
 
 
 @pytest.mark.slow
-def test_failures_of_a_backlog_do_not_fill_the_quota(peer: MemoryPeer, shop: Shop) -> None:
+def test_failures_of_a_backlog_do_not_fill_the_quota(peer: InlinePeer, shop: Shop) -> None:
     ids: list[int] = []
     with pytest.raises(QuotaExceededError):
         ids.extend(peer.apply(shop.jobs.put, bytes(100), attempts=2, backoff=60) for _ in range(QUOTA))
@@ -114,7 +108,7 @@ def test_failures_of_a_backlog_do_not_fill_the_quota(peer: MemoryPeer, shop: Sho
         peer.pass_time(60)
 
 
-def test_shortened_error_keeps_a_plain_sentence(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+def test_shortened_error_keeps_a_plain_sentence(peer: InlinePeer, shop: Shop, fill: Callable[[], object]) -> None:
     peer.apply(shop.jobs.put, "x", attempts=1)
     fill()
     with peer.lease(ttl=600) as lease:
@@ -122,7 +116,7 @@ def test_shortened_error_keeps_a_plain_sentence(peer: MemoryPeer, shop: Shop, fi
     assert shop.jobs.dead_letters()[0].error == "No such user."
 
 
-def test_only_the_latest_tracebacks_are_kept(peer: MemoryPeer, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_latest_tracebacks_are_kept(peer: InlinePeer, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._TRACEBACK_COUNT", 2)
     ids = [peer.apply(shop.jobs.put, "x", attempts=1) for _ in range(3)]
     for job in shop.jobs.consume(peer, wait=0, ttl=600):
@@ -133,7 +127,7 @@ def test_only_the_latest_tracebacks_are_kept(peer: MemoryPeer, shop: Shop, monke
     assert not shop.jobs._tracebacks
 
 
-def test_keys_locks_and_leases(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+def test_keys_locks_and_leases(peer: InlinePeer, shop: Shop, fill: Callable[[], object]) -> None:
     with peer.lease(ttl=600) as lease:
         for key, options in {"deleted": {}, "expired": {"ttl": 5}, "leased": {"lease": lease.id}}.items():
             peer.apply(shop.keys.put, key, 1, **options)
@@ -146,7 +140,7 @@ def test_keys_locks_and_leases(peer: MemoryPeer, shop: Shop, fill: Callable[[], 
 
 
 def test_cache_sessions_and_rate_limits(
-    peer: MemoryPeer, fill: Callable[[], object], monkeypatch: pytest.MonkeyPatch
+    peer: InlinePeer, fill: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caches = {"default": {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": "env"}}
     with peer.client() as client, override_settings(CACHES=caches):
@@ -245,18 +239,14 @@ class Audited(JobQueue[str]):
         self.put(payload)
 
 
-def test_overrides_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+def test_overrides_drain_the_queue(peer: InlinePeer, fill: Callable[[], object]) -> None:
+    # A plain object cannot set a timer, but a job that is ready needs none.
+    (jobs := Audited()).put("mail")
     fill()
-    peer.deploy({"Shop": Shop(), "KeyValue": KeyValue(), "Audited": (jobs := _with_job(Audited()))})
+    peer.deploy([Shop(), KeyValue(), jobs])
     with peer.lease(ttl=600) as lease:
         assert peer.apply(jobs.done, lease.id, peer.apply(jobs.take, lease.id).id)
     assert len(jobs.audit) == 2
-
-
-def _with_job(jobs: Audited) -> Audited:
-    # A plain object cannot set a timer, but a job that is ready needs none.
-    jobs.put("mail")
-    return jobs
 
 
 def test_command_that_calls_put_leaves_room_too(shop: Shop) -> None:
@@ -304,7 +294,7 @@ class Broken(Shop):
 
 @pytest.mark.parametrize("release", [Extended, Upgraded])
 def test_deletes_and_workers_continue_after_a_deploy(
-    peer: MemoryPeer, shop: Shop, fill: Callable[[], object], release: type[Shop]
+    peer: InlinePeer, shop: Shop, fill: Callable[[], object], release: type[Shop]
 ) -> None:
     peer.apply(shop.store, "old", 1)
     peer.apply(shop.jobs.put, "mail")

@@ -10,12 +10,9 @@ from typing import Any
 
 import pytest
 
-from support.embedded import HOOKS, EmbeddedCluster, Shop
-from zmqraft import (
-    KeyValue,
-    Replicated,
-    command,
-)
+from support.embedded import HOOKS, Shop
+from support.inline_cluster import InlinePeer
+from zmqraft import KeyValue, Replicated, command
 
 
 @dataclass
@@ -28,7 +25,6 @@ class Books(Replicated):
     def __init__(self) -> None:
         self.invoice = Invoice(5)
         self.values: dict[str, Any] = {}
-        self.aliases: dict[str, Any] = {}
 
     @command
     def store(self, key: str, hook: str) -> None:
@@ -39,45 +35,36 @@ class Books(Replicated):
         return {key: repr(value) for key, value in self.values.items()}
 
 
-def test_values_survive_snapshot(single: EmbeddedCluster) -> None:
+def test_values_survive_snapshot() -> None:
     values = {"due": datetime(2030, 1, 1, tzinfo=timezone(timedelta(hours=1))), "seats": bytearray(b"\1\0")}
-    peer, books = single.start(Books)
+    peer = InlinePeer(books := Books())
     for key, value in values.items():
         HOOKS["value"] = lambda _, value=value: value
         peer.apply(books.store, key, "value")
     HOOKS["pay"] = lambda books: setattr(books.invoice, "paid", True)
     with pytest.raises((TypeError, ValueError), match=r"Books\.invoice.*paid"):
         peer.apply(books.store, "paid", "pay")
-    single.compact("a")
-    peer, books = single.start(Books)
+    peer.deploy(books := Books())
     assert peer.apply(books.types) == {key: repr(value) for key, value in values.items()}
 
 
-def test_unsupported_value_fails_its_command(single: EmbeddedCluster) -> None:
-    peer, (books, _) = single.start(lambda: [Books(), KeyValue()])
+def test_unsupported_value_fails_its_command() -> None:
+    peer = InlinePeer([books := Books(), KeyValue()])
     HOOKS["counter"], HOOKS["lock"] = lambda _: collections.Counter("aba"), lambda _: threading.Lock()
     peer.apply(books.store, "words", "counter")
     with pytest.raises(TypeError, match=r"Books\.values.*lock"):
         peer.apply(books.store, "unsupported", "lock")
-    single.compact("a")
-    assert single.observer(KeyValue()).ready
-    assert single.observer(observed := Books()).apply(observed.types) == {"words": "Counter({'a': 2, 'b': 1})"}
+    peer.deploy(KeyValue())
+    peer.deploy(books := Books())
+    assert peer.apply(books.types) == {"words": "Counter({'a': 2, 'b': 1})"}
 
 
-def test_aliased_value_is_refused(single: EmbeddedCluster) -> None:
-    peer, books = single.start(Books)
-    HOOKS["alias"] = lambda books: books.aliases.setdefault("ada", {"credit": 0})
-    with pytest.raises(ValueError, match=r"Books\.\w+: .* the same dict is in two places"):
-        peer.apply(books.store, "1", "alias")
-    assert books.values == books.aliases == {}
-
-
-def test_nested_object_stays_current(single: EmbeddedCluster) -> None:
+def test_nested_object_stays_current() -> None:
+    peer = InlinePeer(Shop())
     for value in (1, 2):
         flags = (shop := Shop()).settings
-        peer, _ = single.start(lambda shop=shop: shop)
+        peer.deploy(shop)
         assert flags.get("key", 0) == value - 1
         HOOKS["set"] = lambda shop, value=value: shop.settings.put("key", value)
         peer.apply(shop.call, "set")
         assert flags.get("key") == shop.settings.get("key") == value
-        single.compact("a")

@@ -1,0 +1,223 @@
+"""`JobQueue` and the loop of a worker, in virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from support.inline_cluster import InlinePeer
+from zmqraft import JobQueue, KeyValue
+from zmqraft.client.io.waiting import run
+from zmqraft.replicated.caller.call_queue import COMMAND
+from zmqraft.replicated.recipes import job_queue
+
+IDLE = {"delayed": 0, "ready": 0, "running": 0, "dead": 0}
+
+
+@dataclass
+class Email:
+    to: str
+
+
+@dataclass
+class Report:
+    day: int
+
+
+@pytest.fixture
+def jobs() -> JobQueue:
+    return JobQueue()
+
+
+@pytest.fixture
+def peer(jobs: JobQueue) -> InlinePeer:
+    return InlinePeer(jobs)
+
+
+def drain(jobs: Any, caller: Any, error: Exception | None = None) -> list[tuple[Any, int]]:
+    """Run the ready jobs, and return their payloads and attempts."""
+    seen = []
+    for job in jobs.consume(caller, wait=0):
+        with job:
+            seen.append((job.payload, job.attempts))
+            if error is not None:
+                raise error
+    return seen
+
+
+def test_delay_backoff_and_dead_letters(peer: InlinePeer, jobs: JobQueue) -> None:
+    job_id = peer.apply(jobs.put, "x", delay=60, attempts=3, backoff=10)
+    for attempt, seconds in enumerate([60, 10, 20], 1):
+        peer.pass_time(seconds - 0.5)
+        assert jobs.counts() == IDLE | {"delayed": 1}
+        peer.pass_time(0.5)
+        assert drain(jobs, peer, IndexError("boom")) == [("x", attempt)]
+    assert [(job.id, job.error) for job in jobs.dead_letters()] == [(job_id, "IndexError: boom")]
+    assert jobs.dead_letters(after=job_id) == []
+    peer.apply(jobs.retry, job_id)
+    assert drain(jobs, peer) == [("x", 1)]
+    peer.apply(jobs.put, "y", attempts=1)
+    drain(jobs, peer, ValueError())
+    assert "in drain" in jobs.dead_letters()[0].traceback
+
+
+def test_cancel_removes_any_job_that_is_not_running(peer: InlinePeer, jobs: JobQueue) -> None:
+    with peer.lease(ttl=600) as lease:
+        dead, retrying = (peer.apply(jobs.put, "x", attempts=attempts) for attempts in (1, 2))
+        drain(jobs, peer, ValueError())
+        running, _, ready, _ = (peer.apply(jobs.put, payload) for payload in "abcd")
+        peer.apply(jobs.take, lease.id)
+        for job_id in (dead, retrying, ready, peer.apply(jobs.put, "x", delay=60)):
+            assert [peer.apply(jobs.cancel, job_id) for _ in range(2)] == [True, False]
+        assert [peer.apply(each, running) for each in (jobs.cancel, jobs.retry)] == [False, False]
+        peer.pass_time(60)
+        assert drain(jobs, peer) == [("b", 1), ("d", 1)]
+        assert [*jobs._payloads] == [running]
+
+
+def test_timeout_ends_only_its_own_attempt(peer: InlinePeer, jobs: JobQueue) -> None:
+    with peer.lease(ttl=600) as lease:
+        job_id = peer.apply(jobs.put, "x", attempts=2, backoff=0, timeout=10)
+        peer.apply(jobs.take, lease.id)
+        peer.pass_time(9)
+        assert peer.apply(jobs.done, lease.id, job_id, "error")
+        peer.apply(jobs.take, lease.id, label="web:17")
+        peer.pass_time(9)
+        assert jobs.counts() == IDLE | {"running": 1}
+        peer.pass_time(1)
+        assert not peer.apply(jobs.done, lease.id, job_id)
+        assert jobs.dead_letters()[0].error.startswith("timed out: the worker web:17 has exceeded 10 s")
+
+
+def test_busy_worker_takes_the_next_job_early_and_gives_it_back(peer: InlinePeer, jobs: JobQueue) -> None:
+    for payload in "abcd":
+        peer.apply(jobs.put, payload)
+    running = []
+    for job in jobs.consume(peer):
+        with job:
+            pass
+        running.append(jobs.counts()["running"])
+        if job.payload == "b":
+            break
+    # The first job does not show yet whether the loop comes back for more.
+    assert running == [0, 1]
+    assert drain(jobs, peer) == [("c", 1), ("d", 1)]
+
+
+def test_type_parameter_registers_the_payload() -> None:
+    client = InlinePeer(JobQueue[Email]()).client()
+    client.apply(JobQueue[Email].put, Email("ada"))
+    assert drain(JobQueue[Email], client) == [(Email("ada"), 1)]
+
+
+@pytest.mark.parametrize("outdated", ["worker", "leader"])
+def test_undecodable_job_is_set_aside_without_an_attempt(outdated: str) -> None:
+    peer = InlinePeer(jobs := JobQueue[Email | Report]())
+    for payload in (Report(1), Email("ada")):
+        peer.apply(jobs.put, payload, attempts=1)
+    if outdated == "leader":
+        peer.deploy(JobQueue[Email]())
+    assert drain(JobQueue[Email], peer.client()) == [(Email("ada"), 1)]
+    assert len(jobs._undecodable) == 1
+    peer.deploy(jobs := JobQueue[Email | Report]())
+    assert drain(jobs, peer) == [(Report(1), 1)]
+
+
+def test_undecodable_jobs_hold_up_no_others() -> None:
+    """Neither one that another worker has set aside behind them, nor one that is ready."""
+    peer = InlinePeer(jobs := JobQueue[Email | Report]())
+    with peer.lease(ttl=600) as lease:
+        for payload in (*map(Report, range(5)), Email("set aside")):
+            peer.apply(jobs.put, payload)
+            peer.apply(jobs.take, lease.id, skip_undecodable=True)
+            peer.apply(jobs._give_back, lease.id, is_undecodable=True)
+        peer.apply(jobs.put, Email("ready"))
+        assert drain(JobQueue[Email], peer.client()) == [(Email("ready"), 1), (Email("set aside"), 1)]
+        assert sorted((report.day, attempts) for report, attempts in drain(jobs, peer)) == [(n, 1) for n in range(5)]
+
+
+@pytest.mark.parametrize(("seconds_per_job", "pause"), [(0.01, 5), (0.5, 20), (100, 60)])
+def test_worker_skips_undecodable_jobs_after_trying_all(seconds_per_job: float, pause: float) -> None:
+    set_aside = job_queue._SetAsidePass()
+    for now in (1000, 2000):
+        for job_id in (1, 2, 3, 1):
+            assert set_aside.skips_until < now
+            set_aside.record_failure(job_id, now - seconds_per_job, now)
+        assert set_aside.skips_until == now + pause
+
+
+def test_payload_can_exceed_half_of_a_transaction(peer: InlinePeer, jobs: JobQueue) -> None:
+    peer.apply(jobs.put, bytes(5 << 20))
+    assert [len(payload) for payload, _ in drain(jobs, peer)] == [5 << 20]
+
+
+def test_interrupted_job_fails_although_its_iterator_lives_on(peer: InlinePeer, jobs: JobQueue) -> None:
+    peer.apply(jobs.put, "x")
+    iterator = iter(jobs.consume(peer))
+    with pytest.raises(KeyboardInterrupt), next(iterator):
+        raise KeyboardInterrupt
+    assert jobs.counts()["delayed"]
+
+
+def test_mistakes_are_explained(peer: InlinePeer, jobs: JobQueue) -> None:
+    for queue, caller in ((jobs, peer.client()), (JobQueue, peer)):
+        with pytest.raises(TypeError, match=r"JobQueue.consume\(client\)"):
+            queue.consume(caller)
+    with pytest.raises(ValueError, match="timeout must be"):
+        peer.apply(jobs.put, "x", timeout=0)
+
+
+def test_lease_holds_one_job_until_it_is_done(peer: InlinePeer, jobs: JobQueue) -> None:
+    with peer.lease() as lease, peer.lease() as other:
+        first, second = peer.apply(jobs.put, 1), peer.apply(jobs.put, 2)
+        assert peer.apply(jobs.take, lease.id) == peer.apply(jobs.take, lease.id)
+        assert not peer.apply(jobs.done, other.id, first)
+        assert peer.apply(jobs.done, lease.id, first)
+        assert peer.apply(jobs.take, lease.id).id == second
+        assert not peer.apply(jobs.done, lease.id, first)
+
+
+def test_only_a_completed_block_finishes_a_job(peer: InlinePeer, jobs: JobQueue) -> None:
+    peer.apply(jobs.put, "x")
+    with pytest.raises(RuntimeError, match="with job:"):
+        list(jobs.consume(peer, wait=0))
+    peer.pass_time(1)
+    with pytest.raises(SystemExit):
+        drain(jobs, peer, SystemExit())
+    peer.pass_time(2)
+    for job in jobs.consume(peer, wait=0):
+        with job:
+            break
+    assert (job.attempts, jobs.counts()) == (3, IDLE)
+
+
+def test_worker_continues_after_losing_its_lease(
+    peer: InlinePeer, jobs: JobQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer.apply(jobs.put, "x", backoff=0)
+    for job in jobs.consume(peer, wait=0):
+        with job:
+            if job.attempts == 1:
+                run(peer._call_locks(COMMAND, "release", lease=job._worker._lease.id))
+                peer.pass_time(0)
+    assert (job.attempts, jobs.counts()) == (2, IDLE)
+    assert "may run again" in caplog.text
+
+
+def test_exception_that_is_caused_by_its_own_group_fails_only_its_job(peer: InlinePeer, jobs: JobQueue) -> None:
+    peer.apply(jobs.put, "x", attempts=1)
+    error = KeyError("x")
+    error.__cause__ = ExceptionGroup("tasks", [error])
+    drain(jobs, peer, error)
+    assert jobs.counts()["dead"] == 1
+
+
+def test_call_of_a_missing_object_fails_its_job(peer: InlinePeer, jobs: JobQueue) -> None:
+    """That is a SchemaError, too, but no deploy may ever end it."""
+    peer.apply(jobs.put, "x", attempts=1)
+    for job in jobs.consume(peer, wait=0):
+        with job:
+            peer.client().apply(KeyValue.put, "tea", 12)
+    assert "SchemaError" in jobs.dead_letters()[0].error
