@@ -607,14 +607,18 @@ class Raft:
         """
         if self.role is not Role.FOLLOWER or peer_id != self.leader_id or not self._prevent_spiral_elections:
             return
-        self.leader_contact_at = -math.inf
-        self._voted_at = -math.inf
+        self.end_leader_lease()
         self._early_until = max(self._early_until, self.election_at)
         # The followers start two steps apart.
         # Even the first follower waits a little, so that the others have time to notice.
         followers = [member for member in self.configuration.urls if member != peer_id]
         rank = sum(follower < self.id for follower in followers)
         self.election_at = min(self.election_at, now + (0.5 + 2 * rank) * self._early_step)
+
+    def end_leader_lease(self) -> None:
+        """Stop rejecting candidates in favor of the last leader, or of the candidate that got this peer's last vote."""
+        self.leader_contact_at = -math.inf
+        self._voted_at = -math.inf
 
     def in_early_election(self, now: float) -> bool:
         """Return whether the leader seems to be down, although the election timeout has not expired yet."""

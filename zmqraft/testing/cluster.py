@@ -1,4 +1,4 @@
-"""A cluster of real peers in the test's process. It uses no hooks, so it runs exactly the code of production."""
+"""A cluster of real peers in the test's process. It patches nothing, so they run exactly the code of production."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ import secrets
 import socket
 import string
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from zmqraft.asyncio.peer import for_threaded_peer
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.arguments import check_timeout
+from zmqraft.client.io.requester import open_requesters
+from zmqraft.client.session.session import ClientSession
 from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings
 from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, ConfigurationError, PeerFailedError
@@ -25,13 +29,18 @@ from zmqraft.protocol.results import encode_for_digest, to_outcomes
 from zmqraft.server.host.results import ResultCache
 from zmqraft.server.monitor.source import catch_up_error
 from zmqraft.server.runtime.parts import machine_factory, make_state_machine, open_log, open_persistence
-from zmqraft.server.runtime.peer import ZmqRaft, local_updates_of, peer_from_factories
+from zmqraft.server.runtime.peer import ZmqRaft, local_updates_of, peer_from_factories, threads_of
+from zmqraft.testing.elections import STEADY_TIMEOUTS, repeated, start_elections
+from zmqraft.testing.hangs import HangDetector
 from zmqraft.testing.machines import Factory, background_loop, check_factory
 
 #: Seconds between two checks of a condition.
 _POLL_INTERVAL: Final = 0.01
 #: Seconds for which one check may wait for a peer to catch up.
 _CHECK_TIMEOUT: Final = 1.0
+#: Seconds that the other peers get to close, once a state machine is known to be stuck.
+_ABANDON_TIMEOUT: Final = 1.0
+_CATCHING_UP: Final = "all running members to catch up"
 
 _T = TypeVar("_T")
 
@@ -58,6 +67,14 @@ class LocalCluster:
     results of all peers, including those from before a restart, and closes everything. Only results are compared, so
     apply an update that reveals the whole state. There are no partitions and no disk faults.
 
+    A busy machine causes no elections, because the election timeout is 10 seconds. Yet the cluster starts and fails
+    over within about a second, because it starts an election whenever nobody leads. If ``settings`` has election
+    timeouts, only those start elections.
+
+    Once a failure of a peer, such as an exception in ``apply``, leaves no majority, the calls of all clients and peers
+    in this process raise `~zmqraft.errors.PeerFailedError` with that cause. After a `crash`, they wait for a `restart`.
+    Leaving the block waits at most 3 seconds for one call of a state machine, and then reports its stack.
+
     All methods block. An asyncio state machine runs in an event loop that belongs to the cluster, so an asyncio test
     can use this class too, with clients from `config`.
 
@@ -65,7 +82,7 @@ class LocalCluster:
         state_machine: The class of a blocking or asyncio state machine, or a factory as for `~zmqraft.ZmqRaft`. None
             runs a plain log.
         size: The number of peers. Their ids are "a", "b", "c" and so on.
-        settings: Further keys of the configuration file, such as ``{"electionTimeoutMin": 2000}``.
+        settings: Further keys of the configuration file, such as ``{"maxLogEntryDataSize": 2000}``.
         timeout: The time limit of each wait, and the default of each `client`, in seconds.
 
     Attributes:
@@ -74,7 +91,7 @@ class LocalCluster:
         machines: The state machine of each of those peers.
 
     Raises:
-        AssertionError: The replicas have diverged, a peer has failed, or a wait has timed out.
+        AssertionError: The replicas have diverged, a peer has failed or is stuck, or a wait has timed out.
         ConfigurationError: A setting is invalid, or the factory has returned the same state machine twice.
         TypeError: ``state_machine`` is an instance.
         ValueError: ``size`` is not between 1 and 26.
@@ -103,36 +120,48 @@ class LocalCluster:
         self._clients = contextlib.ExitStack()
         self._crashed: set[str] = set()
         self._runs: list[_Run] = []
+        self._loop_threads: list[threading.Thread] = []
 
     def __enter__(self) -> Self:
         if self.peers:
             raise ClosedError("this cluster was already started; create a new one")
+        is_steady = STEADY_TIMEOUTS.keys().isdisjoint(self._settings)
         with contextlib.ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqraft-")))
+            # A peer that is stuck may still create files.
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqraft-", ignore_cleanup_errors=True))
             peers = [{"id": each, "url": _reserve(stack), "pub": _reserve(stack)} for each in self._factories]
-            data = {**self._settings.get("data", {}), "path": str(directory), "appendIdToPath": True}
-            section = {"secret": secrets.token_hex(16), **self._settings, "peers": peers, "data": data}
-            self.config = directory / "cluster.json"
+            data = {**self._settings.get("data", {}), "path": directory, "appendIdToPath": True}
+            defaults = {"secret": secrets.token_hex(16), **(STEADY_TIMEOUTS if is_steady else {})}
+            section = {**defaults, **self._settings, "peers": peers, "data": data}
+            self.config = Path(directory, "cluster.json")
             self.config.write_text(json.dumps({NAMESPACE_DEFAULT: section}), encoding="utf-8")
             self._loop: asyncio.AbstractEventLoop = stack.enter_context(background_loop())
+            self._loop.call_soon_threadsafe(lambda: self._loop_threads.append(threading.current_thread()))
+            self._hangs = HangDetector(self._threads, self._loop)
             stack.callback(self._close_peers)
             stack.enter_context(self._clients)
             for peer_id in self._factories:
                 self._start(peer_id)
+            stack.enter_context(repeated(self._fail_futile_calls, "zmqraft test failures"))
+            if is_steady:
+                stack.enter_context(start_elections(lambda: [*self.peers.values()]))
             self.wait_applied()
             self._resources = stack.pop_all()
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         with self._resources:
-            if error is not None:
-                # A bug in the state machine shows up as a timeout of the caller, so name the cause.
-                for peer in self._failed_peers():
-                    error.add_note(f"peer {peer.id} has failed: {peer.error}")
-                return
-            if self._has_majority():
-                self.wait_applied()
-            self._compare()
+            if error is None:
+                self._verify()
+        if error is None:
+            if self._hangs.report:
+                raise AssertionError(self._hangs.report)
+            return
+        # The test may have seen only a consequence, such as a timeout.
+        for peer in self._failed_peers():
+            error.add_note(f"peer {peer.id} has failed: {peer.error}")
+        if self._hangs.report:
+            error.add_note(self._hangs.report)
 
     def leader(self) -> ZmqRaft:
         """Wait until all running members follow the same leader, and return it."""
@@ -173,22 +202,23 @@ class LocalCluster:
         if state_machine is not None:
             check_factory(state_machine)
             self._factories[peer_id] = state_machine
-        self.peers[peer_id].close()
+        closer = _begin_close(self.peers[peer_id])
+        self._wait(f"peer {peer_id} to stop", lambda: not closer.is_alive())
         self._check_failures()
         self._start(peer_id)
         self._crashed.discard(peer_id)
         if self._has_majority():
             self.wait_applied()
+        self._check_failures()
         return self.peers[peer_id]
 
     def wait_applied(self) -> None:
         """Wait until all running members have applied every entry that was committed before this call."""
+        self._wait(_CATCHING_UP, self._have_applied)
 
-        def have_applied() -> bool:
-            members = self._running_members()
-            return bool(members) and not any(catch_up_error(peer, _CHECK_TIMEOUT) for peer in members)
-
-        self._wait("all running members to catch up", have_applied)
+    def _have_applied(self) -> bool:
+        members = self._running_members()
+        return bool(members) and not any(catch_up_error(peer, _CHECK_TIMEOUT) for peer in members)
 
     def _start(self, peer_id: str) -> None:
         def create(settings: Settings) -> object:
@@ -207,29 +237,68 @@ class LocalCluster:
         self._runs.append(_Run(name, local_updates_of(peer).results))
 
     def _close_peers(self) -> None:
+        """Close the peers. Those that are stuck are left to their daemon threads."""
+        closers = []
         # Close the leader last, which spares it a handover.
         for peer in sorted(self.peers.values(), key=lambda peer: peer.state == "leader"):
-            peer.close()
+            closer = _begin_close(peer)
+            closers.append(closer)
+            while closer.is_alive() and not self._hangs.check():
+                closer.join(_POLL_INTERVAL)
+        if not self._hangs.report:
+            return
+        for task in asyncio.all_tasks(self._loop):
+            self._loop.call_soon_threadsafe(task.cancel)
+        deadline = time.monotonic() + _ABANDON_TIMEOUT
+        for closer in closers:
+            closer.join(max(deadline - time.monotonic(), 0))
+
+    def _threads(self) -> list[threading.Thread]:
+        return self._loop_threads + [thread for peer in self.peers.values() for thread in threads_of(peer)]
 
     def _failed_peers(self) -> list[ZmqRaft]:
         return [peer for peer in self.peers.values() if peer.error is not None and peer.id not in self._crashed]
 
     def _check_failures(self) -> None:
         for peer in self._failed_peers():
-            hint = f"if the test expects that, call crash({peer.id!r})"
-            raise AssertionError(f"peer {peer.id} has failed: {peer.error} ({hint})") from peer.error
+            raise AssertionError(_describe_failure(peer)) from peer.error
 
-    def _running_members(self) -> list[ZmqRaft]:
-        """Return the running peers that have not been removed. Raises AssertionError if one has failed by itself."""
-        self._check_failures()
+    def _fatal_failure(self) -> ZmqRaft | None:
+        """Return a peer that has failed by itself, if no majority is left."""
+        failed = self._failed_peers()
+        return failed[0] if failed and not self._has_majority() else None
+
+    def _fail_futile_calls(self) -> None:
+        """Spare callers their timeouts. An application under test creates its own clients, so find them by URL."""
+        if self._fatal_failure() is None:
+            return
+
+        def fail(session: ClientSession, _now: float) -> None:
+            if (peer := self._fatal_failure()) is not None:  # The test may have repaired the cluster by now.
+                error = PeerFailedError(f"no majority is running, because {_describe_failure(peer)}")
+                error.__cause__ = peer.error
+                session.fail_pending(error)
+
+        urls = {peer.url for peer in self.peers.values()}
+        for requester in open_requesters():
+            if requester.session.request_count and not urls.isdisjoint(requester.session.peer_urls):
+                requester.driver.post(partial(fail, requester.session))
+
+    def _members(self) -> list[ZmqRaft]:
+        """Return the running peers that have not been removed."""
         running = [peer for peer in self.peers.values() if peer.state not in ("closed", "failed")]
         if not running:
             return []
         newest = max(running, key=lambda peer: peer.commit_index)
         return [peer for peer in running if peer.id in newest.peers]
 
+    def _running_members(self) -> list[ZmqRaft]:
+        """Return the `_members`. Raises AssertionError if a peer has failed by itself."""
+        self._check_failures()
+        return self._members()
+
     def _has_majority(self) -> bool:
-        members = self._running_members()
+        members = self._members()
         return any(len(members) > len(peer.peers) / 2 for peer in members)
 
     def _agreed_leader(self) -> ZmqRaft | None:
@@ -242,14 +311,21 @@ class LocalCluster:
         while not (result := condition()):
             if time.monotonic() >= deadline:
                 states = ", ".join(f"{peer_id}: {peer.state}" for peer_id, peer in self.peers.items())
-                raise AssertionError(f"timed out after {self._timeout:g} s waiting for {what} ({states})")
+                message = f"timed out after {self._timeout:g} s waiting for {what} ({states})"
+                raise AssertionError(message + self._hangs.stacks())
             time.sleep(_POLL_INTERVAL)
         return result
 
-    def _compare(self) -> None:
+    def _verify(self) -> None:
         """Compare the results directly, because the peers need a second for that, and skip those of a crashed peer."""
+        if self._has_majority():
+            self._wait(_CATCHING_UP, lambda: self._hangs.check() or self._have_applied())
+        if self._hangs.report:
+            return
         alarms = [(peer.id, peer.status().result(self._timeout).get("diverged")) for peer in self._running_members()]
         self._close_peers()
+        if self._hangs.report:
+            return
         self._check_failures()
         for first, second in itertools.combinations(self._runs, 2):
             _compare_runs(first, second)
@@ -257,6 +333,17 @@ class LocalCluster:
         for peer_id, ranges in alarms:
             if ranges:
                 raise AssertionError(f"the replicas have diverged: {peer_id} has an alarm about {ranges}")
+
+
+def _begin_close(peer: ZmqRaft) -> threading.Thread:
+    """Close a peer in a new thread, because that waits for its state machine."""
+    closer = threading.Thread(target=peer.close, name=f"zmqraft {peer.id} close", daemon=True)
+    closer.start()
+    return closer
+
+
+def _describe_failure(peer: ZmqRaft) -> str:
+    return f"peer {peer.id} has failed: {peer.error} (if the test expects that, call crash({peer.id!r}))"
 
 
 def _compare_runs(first: _Run, second: _Run) -> None:

@@ -3,18 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
+import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S
+from support.local_cluster import wait_for
 from support.process import run_python
-from zmqraft import ClosedError, CommandError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftSubscriber
+from zmqraft import (
+    ClosedError,
+    CommandError,
+    LogEntry,
+    PeerFailedError,
+    RequestTimeoutError,
+    Settings,
+    SnapshotBase,
+    StateMachineBase,
+    ZmqRaftSubscriber,
+)
 from zmqraft.protocol.url import host_and_port
 from zmqraft.testing import LocalCluster
+from zmqraft.testing.elections import STEADY_TIMEOUTS
+
+ENDLESS_TIMEOUTS = {"electionTimeoutMin": 600_000, "electionTimeoutMax": 700_000}
 
 
 class Total(StateMachineBase):
@@ -91,6 +110,129 @@ print([thread.name for thread in threading.enumerate() if type(thread).__name__ 
         tmp_path,
     )
     assert done.stdout == "['MainThread']\n", done.stderr
+
+
+def test_keeps_its_leader_through_a_stall() -> None:
+    with LocalCluster(Total) as cluster:
+        leader = cluster.leader()
+        term = leader.term
+        leader.call_soon(lambda: time.sleep(1))
+        cluster.client().apply(b"1")
+        assert (cluster.leader(), leader.term) == (leader, term)
+
+
+def test_elects_without_a_timeout_and_keeps_its_clients_through_outages() -> None:
+    with mock.patch.dict(STEADY_TIMEOUTS, ENDLESS_TIMEOUTS), LocalCluster(Total) as cluster:
+        client = cluster.client()
+        for count in (1, 2, 3):
+            leader = cluster.leader()
+            crashed_ids = sorted(cluster.peers, key=lambda peer_id: peer_id != leader.id)[:count]
+            for peer_id in crashed_ids:
+                cluster.crash(peer_id)
+            pending = client.submit(b"1")
+            for peer_id in reversed(crashed_ids):
+                cluster.restart(peer_id)
+            assert pending.result() == b"%d" % count
+        # The followers notice nothing if the leader's process stays up.
+        leader = cluster.leader()
+        leader.call_soon(lambda: leader.engine.raft.step_down(time.monotonic(), "a test"))
+        assert client.apply(b"1") == b"4"
+
+
+def test_leaves_elections_to_the_timeouts_in_its_settings() -> None:
+    with pytest.raises(AssertionError, match="timed out"), LocalCluster(None, settings=ENDLESS_TIMEOUTS, timeout=2):
+        pass
+
+
+def test_does_not_depose_a_leader_that_the_test_has_started() -> None:
+    with LocalCluster(Total) as cluster:
+        cluster.crash("a")
+        with zmqraft.ZmqRaft.from_config(cluster.config, Total, id="a") as own:
+            own.apply(b"1")
+            cluster.client().transfer_leadership("a")
+            term = own.term
+            time.sleep(0.5)
+            own.apply(b"1")
+            assert (own.state, own.term) == ("leader", term)
+
+
+def test_bug_in_apply_fails_each_kind_of_caller_until_it_is_fixed() -> None:
+    class Typo(Total):
+        def apply(self, entry: LogEntry) -> bytes:
+            return self.ttoal  # type: ignore[attr-defined]
+
+    async def apply_with_own_client() -> None:
+        async with zmqraft.asyncio.ZmqRaftClient.from_config(cluster.config) as own:
+            await own.apply(b"1")
+
+    with LocalCluster(lambda settings: Total() if settings.id == "c" else Typo()) as cluster:
+        client = cluster.client()
+        with contextlib.suppress(PeerFailedError):  # Unless c leads.
+            client.apply(b"1")
+        for peer_id in "ab":
+            cluster.peers[peer_id].wait_closed()
+        for call in (client.apply, cluster.peers["c"].apply, lambda _: asyncio.run(apply_with_own_client())):
+            with pytest.raises(PeerFailedError, match=r"no majority.*peer a has failed.*ttoal"):
+                call(b"0")
+        for peer_id in "ab":
+            cluster.crash(peer_id)
+        for peer_id in "ab":
+            cluster.restart(peer_id, Total)
+        assert client.apply(b"0") is not None
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_test_failing"), [("blocking", False), ("blocking", True), ("awaiting", False), ("blocking loop", True)]
+)
+def test_reports_where_a_state_machine_is_stuck(kind: str, is_test_failing: bool) -> None:
+    is_stuck, released = threading.Event(), threading.Event()
+
+    def deadlock() -> None:
+        is_stuck.set()
+        released.wait()
+
+    class Stuck(Total):
+        def apply(self, entry: LogEntry) -> None:
+            deadlock()
+
+    class AsyncStuck(AsyncTotal):
+        async def apply(self, entry: LogEntry) -> None:
+            if kind == "blocking loop":
+                deadlock()
+            else:
+                is_stuck.set()
+                await asyncio.Event().wait()
+
+    def run_test() -> None:
+        with cluster:
+            cluster.client().submit(b"1")
+            is_stuck.wait()
+            if is_test_failing:
+                raise RequestTimeoutError("the test's own error")
+
+    cluster = LocalCluster(Stuck if kind == "blocking" else AsyncStuck, 1)
+    line = r"await asyncio.Event" if kind == "awaiting" else r"deadlock\(\)"
+    try:
+        with pytest.raises(RequestTimeoutError if is_test_failing else AssertionError, match=rf"in apply\n *{line}"):
+            run_test()
+    finally:
+        released.set()
+    assert cluster.peers["a"].wait_closed(WAIT_TIMEOUT_S)
+
+
+def test_waits_for_a_backlog_of_short_calls() -> None:
+    class Slow(Total):
+        def apply(self, entry: LogEntry) -> bytes:
+            time.sleep(0.05)
+            return super().apply(entry)
+
+    with LocalCluster(Slow, 1) as cluster:
+        peer = cluster.leader()
+        last_index = peer.commit_index + 80
+        for _ in range(80):
+            peer.submit(b"1")
+        wait_for(lambda: peer.commit_index >= last_index, "the commits")
+    assert cluster.machines["a"].total == 80
 
 
 def test_names_the_first_different_result() -> None:

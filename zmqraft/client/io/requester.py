@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import weakref
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -36,6 +37,13 @@ _SEAT_SIZE: Final = 1024
 _RELEASED: Final[Any] = None
 
 _owner_of: Final = attrgetter("owner")
+_requesters: Final[weakref.WeakValueDictionary[int, Requester]] = weakref.WeakValueDictionary()
+
+
+def open_requesters() -> list[Requester]:
+    """Return the requesters of all clients and peers in this process. Thread-safe."""
+    requesters = [reference() for reference in _requesters.valuerefs()]
+    return [each for each in requesters if each is not None and not each.is_closed]
 
 
 def new_session(urls: Urls, options: ClientOptions, *, follows_leader: bool) -> ClientSession:
@@ -65,6 +73,7 @@ class Requester:
         self.limit = InFlightLimit(driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
         self.is_closed = False
         self._name = name
+        _requesters[id(self)] = self
 
     def deadline(self, timeout: float | None) -> float:
         """Return the deadline of a request that begins now.

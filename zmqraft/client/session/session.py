@@ -225,6 +225,11 @@ class ClientSession:
         return len(self._requests)
 
     @property
+    def peer_urls(self) -> tuple[str, ...]:
+        """The URLs of the seeds and the known members. Thread-safe."""
+        return self._peers.urls
+
+    @property
     def has_keys(self) -> bool:
         """Whether the peer URLs include public keys."""
         return self._peers.has_keys
@@ -470,11 +475,15 @@ class ClientSession:
         self.closed = True
         self._close_error = error or ClosedError("the client was closed")
         self._disconnect()
+        self.fail_pending(self._close_error)
+
+    def fail_pending(self, error: Exception) -> None:
+        """Fail all pending requests."""
         for request in list(self._requests.values()):
             duplicates = request.duplicates or []
             for item in [request, *duplicates]:
                 self.remove(item)
-                _fail_in_doubt(item, self._close_error)
+                _fail_in_doubt(item, error)
 
     # --- reply handling, called by requests -------------------------------------------------------------------------
 
