@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, settings
 
 import zmqraft
 from support.builds import BUILDS, COMPILED, PURE, build_module, build_name, module_over
+from support.command import releasing_ports
 
 # Machines are slow and shared, so there are no deadlines. Every run has the same examples, unless
 # --hypothesis-profile=explore is given.
@@ -79,7 +80,7 @@ def _core_count() -> int:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # The replacement of a crashed xdist worker would get the ports of a running one (see `free_ports`).
+    # A crash, such as an abort in libzmq, must end the run. xdist would replace the worker and go on.
     config.option.maxworkerrestart = "0"
     # The tests start hundreds of processes, and each would compile the same modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -160,6 +161,19 @@ def _chdir_to_tested_package() -> Iterator[None]:
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(Path(zmqraft.__file__).resolve().parent.parent)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _release_ports_of_module() -> Iterator[None]:
+    with releasing_ports():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _release_ports_of_test() -> Iterator[None]:
+    """Fixtures with a wider scope are set up before this one, so they keep their ports."""
+    with releasing_ports():
         yield
 
 

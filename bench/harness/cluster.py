@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from bench.harness.processes import Process, wait_until
-from support.command import free_ports
+from support.command import free_ports, releasing_ports
 
 HOST = "127.0.0.1"
 #: The keys that the workloads cycle through, and the value of every write.
@@ -93,7 +93,7 @@ class BenchmarkCluster(abc.ABC):
     @contextlib.contextmanager
     def running(self, base: Path) -> Iterator[Self]:
         """Start the servers in a temporary directory under ``base``, and wait for a leader."""
-        with tempfile.TemporaryDirectory(dir=base) as directory, contextlib.ExitStack() as stack:
+        with releasing_ports(), tempfile.TemporaryDirectory(dir=base) as directory, contextlib.ExitStack() as stack:
             self.directory, self.ports = Path(directory), free_ports(self.size)
             self.servers = [stack.enter_context(server) for server in self.create_servers()]
             self.leader()

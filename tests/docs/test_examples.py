@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
-from support.command import free_ports
+from support.command import replace_ports
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.testing import LocalCluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-def ports_of(cluster: LocalCluster) -> list[str]:
-    return [peer.url.rpartition(":")[2] for peer in cluster.peers.values()]
+def ports_of(cluster: LocalCluster) -> dict[int, int]:
+    ports = [int(peer.url.rpartition(":")[2]) for peer in cluster.peers.values()]
+    return dict(zip((8047, 8147, 8247), ports, strict=True))
 
 
-def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[str]:
-    """Run an example, and return the lines that it prints."""
-    source = (EXAMPLES / name).read_text(encoding="utf-8")
-    known = sorted(set(re.findall(r"\b8[0-9]47\b", source)))
-    assert len(known) <= len(ports)
-    for port, other in zip(known, ports, strict=False):
-        source = source.replace(port, other)
+def run(name: str, ports: dict[int, int], directory: Path) -> list[str]:
+    """Run an example, and return the lines that it prints. ``ports`` is passed to `replace_ports`."""
     program = directory / name
-    program.write_text(source, encoding="utf-8")
-    result = run_process(*PYTHON, program, *arguments, cwd=directory)
+    program.write_text(replace_ports((EXAMPLES / name).read_text(encoding="utf-8"), ports), encoding="utf-8")
+    result = run_process(*PYTHON, program, cwd=directory)
     assert (result.returncode, NEW_CLUSTER_WARNING.sub("", result.stderr)) == (0, "")
     return result.stdout.splitlines()
 
@@ -38,7 +33,7 @@ def test_all_examples_are_covered() -> None:
 
 
 def test_embedded_peer(tmp_path: Path) -> None:
-    ports = [str(port) for port in free_ports(1)]
+    ports: dict[int, int] = {}
     for _ in range(2):
         assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left b'library'", "Ada is in b'garden'"]
 
@@ -54,7 +49,7 @@ def test_follow_log(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_lock(tmp_path: Path) -> None:
-    ports = [str(port) for port in free_ports(1)]
+    ports: dict[int, int] = {}
     tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
     assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
 
@@ -63,7 +58,7 @@ def test_lock(tmp_path: Path) -> None:
 def test_log_import_resumes(tmp_path: Path) -> None:
     with LocalCluster(None, settings={"secret": "votes"}) as cluster:
         client = cluster.client()
-        ports = [*ports_of(cluster), str(*free_ports(1))]
+        ports = ports_of(cluster)
         for names, counts in ([b"Ada"] * 1500, {"Ada": 1500}), ([b"Bob", b"Ada"], {"Ada": 1501, "Bob": 1}):
             list(client.request_updates(names))
             assert run("import_a_log.py", ports, tmp_path) == [str(counts)]

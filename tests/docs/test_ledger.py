@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import WAIT_TIMEOUT_S, replace_ports
 from support.local_cluster import wait_for
 from support.process import Process, pytest_command, run_checked
 
@@ -39,9 +39,7 @@ def test_types(ledger: Path) -> None:
 
 @pytest.mark.slow
 def test_guide(ledger: Path) -> None:
-    page = (ROOT / "docs/ledger.md").read_text(encoding="utf-8")
-    for port in set(re.findall(r"\b8\d\d\d\b", page)):
-        page = page.replace(port, str(free_ports(1)[0]))
+    page = replace_ports((ROOT / "docs/ledger.md").read_text(encoding="utf-8"))
     page = re.sub(r"\b(zmqraft|uvicorn) (?=init|alarm|--factory)", rf"{sys.executable} -m \1 ", page)
     page = page.replace("python read_model", f"{sys.executable} read_model")
     lines = [shlex.split(line) for line in re.findall(r"^    (.*)$", page, re.MULTILINE)]

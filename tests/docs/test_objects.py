@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import free_ports
+from support.command import replace_ports
 from support.process import NEW_CLUSTER_WARNING, pytest_command, run_process
 from zmqraft import ObjectLimits
 
@@ -29,9 +29,9 @@ LOCAL_START, QUICK_START, *OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")
 PROGRAMS = [LOCAL_START, *OBJECTS]
 
 
-def check(source: str, output: str, directory: Path, port: int) -> None:
+def check(source: str, output: str, directory: Path) -> None:
     path = directory / "program.py"
-    path.write_text(source.replace("8047", str(port)), encoding="utf-8")
+    path.write_text(replace_ports(source), encoding="utf-8")
     command: list[str | Path] = [sys.executable, "-W", "error", path]
     if count := source.count("def test_"):
         # Starlette warns about its choice of HTTP client, which depends on its version.
@@ -51,13 +51,13 @@ def test_quick_start_matches_counter_example() -> None:
 @pytest.mark.slow_except("0", "1")
 @pytest.mark.parametrize("number", range(len(PROGRAMS)))
 def test_code_block(number: int, tmp_path: Path) -> None:
-    check(*PROGRAMS[number], tmp_path, *free_ports(1))
+    check(*PROGRAMS[number], tmp_path)
 
 
 @pytest.mark.slow
 def test_web_application(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(WEB_APP[0], encoding="utf-8")
-    check(*WEB_TESTS, tmp_path, 0)
+    check(*WEB_TESTS, tmp_path)
 
 
 def test_limits_table_is_complete() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from support.command import WAIT_TIMEOUT_S, replace_ports, run_command
 from support.local_cluster import wait_for
 from support.process import Process, run_checked
 from zmqraft import RequestError
@@ -27,7 +27,7 @@ class Pages:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._ports: dict[str, str] = {}
+        self._ports: dict[int, int] = {}
         self._processes = contextlib.ExitStack()
         #: The commands that were run, as written in the pages.
         self.commands: set[str] = set()
@@ -40,11 +40,7 @@ class Pages:
 
     def read(self, name: str) -> str:
         """Return the text of a page, with free ports and with paths in the test's directory."""
-        text = (ROOT / name).read_text(encoding="utf-8")
-        for port in sorted(set(re.findall(r"\b8[0-9]4[78]\b", text)) - set(self._ports)):
-            (free,) = free_ports(1)
-            self._ports[port] = str(free)
-        text = re.sub(r"\b8[0-9]4[78]\b", lambda match: self._ports[match[0]], text)
+        text = replace_ports((ROOT / name).read_text(encoding="utf-8"), self._ports)
         return text.replace("/var/lib/zmqraft", str(self.directory / "var"))
 
     def run(self, command: str, *, input: str = "") -> str:

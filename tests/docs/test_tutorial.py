@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import WAIT_TIMEOUT_S, replace_ports
 from support.process import Process
 
 ROOT = Path(__file__).parents[2]
@@ -80,14 +80,14 @@ def has_address(host: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.skipif(not (shutil.which("curl") and has_address("127.0.0.3")), reason="needs curl and 127.0.0.3")
 def test_commands_print_what_is_shown(tmp_path: Path) -> None:
-    ports = dict(zip(("8000", "8047", "8050"), map(str, free_ports(3)), strict=True))
+    ports: dict[int, int] = {}
 
     def adapt(text: str) -> str:
         """Use free ports, and a timeout that an overloaded machine can meet."""
         text = re.sub(
             r"((?:Peer\.local|Peer\.from_env|Client\.from_config)\(.*?)\)", rf"\1, timeout={WAIT_TIMEOUT_S})", text
         )
-        return re.sub(rf"\b({'|'.join(ports)})\b", lambda match: ports[match[0]], text)
+        return replace_ports(text, ports)
 
     example = shutil.copytree(EXAMPLE, tmp_path / "examples/tickets")
     for file in (example / "hosts.sh", example / "app.py"):

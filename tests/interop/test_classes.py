@@ -6,7 +6,7 @@ import re
 import sys
 from pathlib import Path
 
-from support.command import free_ports
+from support.command import replace_ports
 from support.node import NodeProcess
 from support.process import Process
 from support.zmq_raft_page import PAGE, code_in, read_tables
@@ -27,9 +27,7 @@ def test_docs_list_all_classes_and_members() -> None:
 
 def test_example_runs_in_mixed_cluster(tmp_path: Path) -> None:
     """One peer runs the Node.js version, and two run the Python version."""
-    page = PAGE.read_text(encoding="utf-8")
-    for port, free in zip(("8047", "8147", "8247"), free_ports(3), strict=True):
-        page = page.replace(port, str(free))
+    page = replace_ports(PAGE.read_text(encoding="utf-8"))
     for language, name in (("js", "votes.js"), ("python", "votes.py")):
         (source,) = re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
         (tmp_path / name).write_text(source, encoding="utf-8")

@@ -12,13 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from support.command import WAIT_TIMEOUT_S, free_url
+from support.command import WAIT_TIMEOUT_S, free_url, replace_ports
 from support.namespaces import PORT, NamespaceNetwork
 from support.process import Process, program
 from support.process_cluster import SECRET, ProcessCluster
 
-#: The addresses of the peers a, b and c in the examples.
-_ADDRESSES = ("127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247")
+#: The ports of the peers a, b and c in the examples.
+_PORTS = (8047, 8147, 8247)
 
 
 class ScriptCluster(ProcessCluster):
@@ -30,10 +30,9 @@ class ScriptCluster(ProcessCluster):
 
     def write(self, name: str, source: str) -> None:
         """Write a script to the directory, with free ports."""
-        for old, new in zip(_ADDRESSES, self.peers.values(), strict=True):
-            assert old in source
-            source = source.replace(old, new)
-        (self.directory / name).write_text(source, encoding="utf-8")
+        assert all(f"127.0.0.1:{port}" in source for port in _PORTS)
+        ports = dict(zip(_PORTS, self.ports.values(), strict=True))
+        (self.directory / name).write_text(replace_ports(source, ports), encoding="utf-8")
 
     def python(self, name: str, *arguments: str, **env: str) -> Process:
         """Start Python in the directory, and register the process under ``name``."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import io
 import json
 import logging
-import os
+import re
 import signal
 import socket
 import subprocess
@@ -14,7 +15,6 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from random import SystemRandom
 from typing import Any
 from unittest import mock
 
@@ -22,13 +22,8 @@ from zmqraft.cli import main
 
 #: The timeout of every wait. It only detects hangs, so it is long enough for slow machines.
 WAIT_TIMEOUT_S = 60.0
-#: Below the ports of ``zmqraft demo``, and below the ephemeral ports, which start at 32768 (Linux) or 49152.
-_PORT_MIN, _PORT_STOP = 10_000, 28_000
-_PORTS = SystemRandom()
-#: Each xdist worker uses a disjoint set of ports.
-_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_used_ports: set[int] = set()
+#: The sockets that hold the ports of `free_ports`, oldest first.
+RESERVATIONS: list[socket.socket] = []
 
 
 def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
@@ -76,31 +71,54 @@ def assert_fails_in_one_line(result: subprocess.CompletedProcess[bytes], *fragme
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports on the loopback interface that are free and were not returned before.
+    """Reserve ports until the innermost `releasing_ports` ends, which is with the test or the module's fixtures.
 
-    They are outside the ephemeral range, so no outgoing connection can occupy one before a peer binds it.
+    The kernel gives them to no other socket, not even while their server is down. A server must set SO_REUSEADDR to
+    bind one, as libzmq, Node.js and `socket.create_server` do.
     """
-    ports: list[int] = []
-    while len(ports) < count:
-        port = _PORTS.randrange(_PORT_MIN + _WORKER, _PORT_STOP, _WORKERS)
-        # Tests replace the ports 8000 to 8999 in examples one after another, so a replacement must not contain one.
-        if port % 10_000 // 1000 != 8 and port not in _used_ports and _is_free(port):
-            _used_ports.add(port)
-            ports.append(port)
-    return ports
+    holders = [socket.socket() for _ in range(count)]
+    RESERVATIONS.extend(holders)
+    for holder in holders:
+        holder.bind(("", 0))
+        # Only after the bind, which could otherwise share the port of another holder.
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return [holder.getsockname()[1] for holder in holders]
 
 
 def free_url() -> str:
     return f"tcp://127.0.0.1:{free_ports(1)[0]}"
 
 
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
+@contextlib.contextmanager
+def releasing_ports() -> Iterator[None]:
+    """Release the ports that were reserved within the block, since each costs a file descriptor."""
+    count_before = len(RESERVATIONS)
+    try:
+        yield
+    finally:
+        _release_ports(count_before)
+
+
+@atexit.register
+def _release_ports(count_kept: int = 0) -> None:
+    while len(RESERVATIONS) > count_kept:
+        RESERVATIONS.pop().close()
+
+
+def replace_ports(text: str, ports: dict[int, int] | None = None) -> str:
+    """Replace the ports 8000 to 8999 in an example. That takes one pass, because 38047 contains 8047.
+
+    ``ports`` has the replacements. Missing ones are reserved and added, so that several texts can share them.
+    """
+    ports = {} if ports is None else ports
+
+    def replacement(match: re.Match[str]) -> str:
+        port = int(match[0])
+        if port not in ports:
+            (ports[port],) = free_ports(1)
+        return str(ports[port])
+
+    return re.sub(r"\b8\d{3}\b", replacement, text)
 
 
 def command_lines() -> Iterator[str]:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, Any, Self
 
 import zmqraft
-from support.command import WAIT_TIMEOUT_S
+from support.command import RESERVATIONS, WAIT_TIMEOUT_S
 
 PYTHON = (sys.executable, "-W", "error")
 ZMQRAFT = (*PYTHON, "-m", "zmqraft")
@@ -203,9 +203,9 @@ def disk_usage_mib(directory: Path) -> float:
 
 
 def open_descriptors() -> dict[int, os.stat_result]:
-    """Return the file descriptors of this process, with their status."""
+    """Return the file descriptors of this process, with their status, except those that reserve ports."""
     found = {}
-    for descriptor in map(int, os.listdir("/dev/fd")):
+    for descriptor in {*map(int, os.listdir("/dev/fd"))} - {holder.fileno() for holder in RESERVATIONS}:
         # It may have been closed by now, like the one that listed the directory.
         with contextlib.suppress(OSError):
             found[descriptor] = os.fstat(descriptor)

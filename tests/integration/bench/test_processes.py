@@ -21,7 +21,7 @@ SLEEP = ["sleep", "600"]
 
 
 def test_free_ports_are_unique() -> None:
-    """Ports chosen by the kernel would repeat within 400 allocations."""
+    """Without a reservation, the kernel would repeat a port within 400 allocations."""
     assert len({port for _ in range(400) for port in free_ports(1)}) == 400
 
 

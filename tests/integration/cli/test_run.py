@@ -103,8 +103,7 @@ def test_flags_override_config_file(tmp_path: Path) -> None:
     config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{ports[0]}"]], data=data, id="a")
     bound = ("-b", f"127.0.0.1:{ports[1]}", "-p", f"127.0.0.1:{ports[2]}")
     with running_peer(config, *bound, "--log-level", "debug", "--log-format", "json") as process:
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", ports[0]))
+        socket.create_server(("127.0.0.1", ports[0])).close()
         for port in ports[1:]:
             socket.create_connection(("127.0.0.1", port)).close()
         assert process.stop() == 0
