@@ -18,11 +18,12 @@ from unittest import mock
 import pytest
 
 from support import sqlite_peer
-from support.command import WAIT_TIMEOUT_S, free_ports, free_url
+from support.command import WAIT_TIMEOUT_S, free_url, replace_ports
 from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import PYTHON, ZMQRAFT, Process, run_checked, run_process, run_python
-from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
+from support.process_cluster import ProcessCluster
+from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import CommandError
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.log_index import BatchBuilder
@@ -338,7 +339,7 @@ def test_life_cycle(tmp_path: Path) -> None:
     (tmp_path / "dump.sql").write_bytes(DUMP.encode())
     config = tmp_path / "cluster/cluster.yaml"
     data = tmp_path / "cluster/data"
-    guide = re.sub(r":8\d47", lambda _: f":{free_ports(1)[0]}", sqlite_peer.example.__doc__)
+    guide = replace_ports(sqlite_peer.example.__doc__)
     peers: dict[str, Process] = {}
     sold: list[int] = []
     stop = threading.Event()
@@ -433,58 +434,27 @@ def test_life_cycle(tmp_path: Path) -> None:
             assert peers[name].stop() == 0, peers[name]
 
 
-class SqliteCluster:
-    """Three processes of `support.sqlite_peer`."""
+def kill(cluster: ProcessCluster, name: str) -> None:
+    process = cluster.running.pop(name)
+    assert process.close() == -signal.SIGKILL, process
 
-    def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
-        self._directory = directory
-        self._stack = stack
-        self._ports = [str(port) for port in free_ports(3)]
-        self.urls = {name: f"tcp://127.0.0.1:{port}" for name, port in zip("abc", self._ports, strict=True)}
-        self._processes: dict[str, Process] = {}
-        self.kill_count = 0
-        self._clients: dict[str, ZmqRaftPeerClient] = {}
-        for name, url in self.urls.items():
-            self._clients[name] = stack.enter_context(ZmqRaftPeerClient(url, secret="sqlite", timeout=WAIT_TIMEOUT_S))
-            self.start(name)
 
-    def start(self, name: str) -> None:
-        process = Process(*PYTHON, "-m", sqlite_peer.__name__, name, *self._ports, cwd=self._directory)
-        self._processes[name] = self._stack.enter_context(process)
+def kill_at(cluster: ProcessCluster, name: str, point: str) -> None:
+    """Kill a process of `support.sqlite_peer` once it has frozen at a point. If the peer is down, start it first."""
+    request = cluster.directory / f"freeze-{name}"
+    request.write_text(point)
+    process = cluster.running.get(name) or cluster.launch(name, cwd=cluster.directory)
+    process.wait_until(lambda: f"frozen {point}" in process.output, point)
+    kill(cluster, name)
+    request.unlink()
 
-    def kill(self, name: str) -> None:
-        process = self._processes[name].wait_ready()
-        assert process.close() == -signal.SIGKILL, process
-        self.kill_count += 1
 
-    def kill_at(self, name: str, point: str, *, is_down: bool = False) -> None:
-        """Kill a peer once it has frozen at a point."""
-        request = self._directory / f"freeze-{name}"
-        request.write_text(point)
-        if is_down:
-            self.start(name)
-        process = self._processes[name]
-        process.wait_until(lambda: f"frozen {point}" in process.output, point)
-        assert process.close() == -signal.SIGKILL, process
-        self.kill_count += 1
-        request.unlink()
-
-    def log_info(self, name: str) -> Any:
-        self._processes[name].wait_ready()
-        return self._clients[name].request_log_info()
-
-    def wait_applied(self, index: int) -> None:
-        wait_for(lambda: all(self.log_info(name).last_applied >= index for name in self.urls), f"entry {index}")
-
-    def wait_compacted(self, names: set[str]) -> None:
-        """Wait until only a snapshot can bring another peer up to date."""
-        index = max(self.log_info(name).last_index for name in names) + 10
-        wait_for(lambda: all(self.log_info(name).first_index > index for name in names), "a compaction")
-
-    def dump(self, name: str) -> list[Any]:
-        with contextlib.closing(sqlite3.connect(self._directory / name / "sqlite/database.sqlite")) as connection:
-            assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-            return connection.execute("SELECT rowid, * FROM writes").fetchall()
+def wait_compacted(cluster: ProcessCluster) -> None:
+    """Wait until only a snapshot can bring a stopped peer up to date."""
+    with contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(cluster.peer_client(name)) for name in cluster.running]
+        index = max(peer.request_log_info().last_index for peer in peers) + 10
+        wait_for(lambda: all(peer.request_log_info().first_index > index for peer in peers), "a compaction")
 
 
 @pytest.mark.slow
@@ -501,9 +471,12 @@ def test_survives_kills(tmp_path: Path) -> None:
             ((rowid,),) = json.loads(result)
             acknowledged.append((rowid, writer, number))
 
-    with contextlib.ExitStack() as processes, contextlib.ExitStack() as stack:
-        cluster = SqliteCluster(tmp_path, processes)
-        client = stack.enter_context(ZmqRaftClient(cluster.urls, secret="sqlite", timeout=WAIT_TIMEOUT_S))
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterEntries": 5}}
+    urls = {name: free_url() for name in "abc"}
+    with ProcessCluster(tmp_path, urls, data=data) as cluster, contextlib.ExitStack() as stack:
+        cluster.command = (*PYTHON, "-m", sqlite_peer.__name__)
+        cluster.start(cwd=tmp_path)
+        client = cluster.client()
         # Without a unique key, a write that is applied twice leaves two rows.
         client.apply(statement("CREATE TABLE writes (writer, number)"))
         client.apply(statement("CREATE TABLE ballast AS SELECT zeroblob(300000) AS data"))
@@ -524,18 +497,18 @@ def test_survives_kills(tmp_path: Path) -> None:
         ]
         for point in points:
             name = leader()
-            cluster.kill_at(name, point)
-            cluster.wait_compacted(set(cluster.urls) - {name})
-            cluster.kill_at(name, "restore: reading", is_down=True)
-            cluster.kill_at(name, "restore: copying pages", is_down=True)
-            cluster.start(name)
+            kill_at(cluster, name, point)
+            wait_compacted(cluster)
+            kill_at(cluster, name, "restore: reading")
+            kill_at(cluster, name, "restore: copying pages")
+            cluster.start(name, cwd=tmp_path)
             name = min(set(cluster.urls) - {name, leader()})
-            cluster.kill_at(name, point)
-            cluster.start(name)
+            kill_at(cluster, name, point)
+            cluster.start(name, cwd=tmp_path)
             name = leader()
-            cluster.kill(name)
-            cluster.start(name)
-        assert cluster.kill_count == 20
+            kill(cluster, name)
+            cluster.start(name, cwd=tmp_path)
+        assert sum(map(len, cluster.history.values())) == 3 + 20
 
         stop.set()
         for writer in writers:
@@ -543,4 +516,6 @@ def test_survives_kills(tmp_path: Path) -> None:
         leader()
         assert {writer for _, writer, _ in acknowledged} == {0, 1, 2, 3}
         for name in cluster.urls:
-            assert cluster.dump(name) == sorted(acknowledged)
+            with contextlib.closing(sqlite3.connect(tmp_path / name / "sqlite/database.sqlite")) as replica:
+                assert replica.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+                assert replica.execute("SELECT rowid, * FROM writes").fetchall() == sorted(acknowledged)

@@ -242,11 +242,8 @@ def test_snapshot_chunks_precede_entries(tmp_path: Path, peers: str, client: str
 
 def test_node_client_resumes_only_its_own_download_of_a_rewritten_snapshot(tmp_path: Path) -> None:
     """zmq-raft's client resumes under a new message id, and ignores a change of the total size."""
-
-    class TotalCluster(ProcessCluster):
-        command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")
-
-    with TotalCluster(tmp_path, 1) as cluster:
+    with ProcessCluster(tmp_path, 1) as cluster:
+        cluster.command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")
         cluster.start()
         cluster.client().apply(b"12345")
         for _ in range(2):

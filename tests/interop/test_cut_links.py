@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from pathlib import Path
 from random import Random
@@ -27,9 +26,7 @@ PAUSE_S = 0.4
 def test_links_are_cut_and_restored(tmp_path: Path, seed: int, kinds: str) -> None:
     random = Random(f"{seed} {kinds}")
     with Links() as links, MixedCluster(tmp_path, kinds, start=False, indexFileCapacity=256) as cluster:
-        # Each peer has its own link to each other peer.
-        routes = {route: links.open(cluster.ports[route[1]]) for route in itertools.permutations(cluster.ids, 2)}
-        cluster.proxies = {route: f"tcp://127.0.0.1:{link.port}" for route, link in routes.items()}
+        routes = cluster.insert_proxies(links)
         cluster.start()
         writers = Writers(cluster)
         writers.write(100)

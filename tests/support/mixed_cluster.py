@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from support.local_cluster import wait_for
 from support.node import NodeProcess
-from support.process import PROXIED, Process
+from support.process import Process
 from support.process_cluster import ProcessCluster
 from zmqraft.protocol import LogEntry
 
@@ -21,13 +21,9 @@ class MixedCluster(ProcessCluster):
     """A peer for each letter in ``kinds``. Entering ``with`` starts them, unless ``start`` is false.
 
     If a peer exits by itself, the test fails, at the latest in `stop`.
-
-    Attributes:
-        proxies: The URLs of the proxies between peers, by source and target.
     """
 
     def __init__(self, directory: Path, kinds: str, *, start: bool = True, **settings: Any) -> None:
-        self.proxies: dict[tuple[str | None, str], str] = {}
         super().__init__(directory, len(kinds), **settings)
         self.kinds = dict(zip(self.ids, kinds, strict=True))
         self._starts_on_enter = start
@@ -40,15 +36,12 @@ class MixedCluster(ProcessCluster):
             on_error.pop_all()
         return self
 
-    def url(self, peer_id: str, seen_from: str | None = None) -> str:
-        return self.proxies.get((seen_from, peer_id), self.urls[peer_id])
-
     def launch(self, peer_id: str) -> Process:
         if peer_id not in self._configs:
             self.configure(peer_id)
         if self.kinds[peer_id] == NODE:
             return self.adopt(peer_id, NodeProcess("peer.js", self.config_of(peer_id), peer_id))
-        return super().launch(peer_id, "--log-level=error", env=PROXIED if self.proxies else None)
+        return super().launch(peer_id, "--log-level=error")
 
     def add(self, kind: str, members: Sequence[str]) -> str:
         """Start another peer, which is not a member yet. Return its id."""

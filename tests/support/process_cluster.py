@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import threading
 from collections import defaultdict
@@ -14,7 +15,8 @@ from typing import Any
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
 from support.local_cluster import wait_for
 from support.logs import read_all
-from support.process import ZMQRAFT, Process
+from support.process import PROXIED, ZMQRAFT, Process
+from support.tcp_proxy import Link, Links
 from zmqraft.cli.keys import create_key
 from zmqraft.client import LogInfo, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.protocol import LogEntry, new_request_id
@@ -27,7 +29,7 @@ SECRET = "process cluster"
 class ProcessCluster(contextlib.ExitStack):
     """Peers that run as processes. Leaving ``with`` kills them, and closes their clients.
 
-    Subclasses run other kinds of peers by overriding `command` or `launch`.
+    To run other kinds of peers, set `command` or override `launch`.
 
     Args:
         directory: Holds the configuration files, keys and data.
@@ -59,6 +61,7 @@ class ProcessCluster(contextlib.ExitStack):
         self._initial_ids = self.ids
         self._settings = {"secret": SECRET, **settings}
         self._configs: dict[str, Path] = {}
+        self._proxies: dict[tuple[str | None, str], str] = {}
         self._client_key: Path | None = None
         if has_keys:
             self.create_keys()
@@ -88,9 +91,17 @@ class ProcessCluster(contextlib.ExitStack):
         self.urls = {each: with_key(url, create_key(self.keys / each, "peer")) for each, url in self.urls.items()}
         self._settings["keys"] = "keys"
 
+    def insert_proxies(self, links: Links) -> dict[tuple[str, str], Link]:
+        """Let each peer reach each other one through a proxy of its own. Return them by source and target."""
+        routes = {route: links.open(self.ports[route[1]]) for route in itertools.permutations(self.ids, 2)}
+        self._proxies = {route: f"tcp://127.0.0.1:{link.port}" for route, link in routes.items()}
+        for peer_id in self.ids:
+            self.configure(peer_id)
+        return routes
+
     def url(self, peer_id: str, seen_from: str | None = None) -> str:
-        """Return the URL by which ``seen_from`` reaches a peer. Override this to insert proxies."""
-        return self.urls[peer_id]
+        """Return the URL by which ``seen_from`` reaches a peer."""
+        return self._proxies.get((seen_from, peer_id), self.urls[peer_id])
 
     def configure(self, peer_id: str, listed: Sequence[str] = (), **settings: Any) -> None:
         """Give a peer its own configuration file. Its peer list is ``listed``, by default the initial peers."""
@@ -123,6 +134,8 @@ class ProcessCluster(contextlib.ExitStack):
     def launch(self, peer_id: str, *arguments: str, prefix: Sequence[str] = (), **options: Any) -> Process:
         """Start one peer without waiting for it. ``prefix`` is a wrapper command, such as strace."""
         command = (*prefix, *self.command, "-c", self.config_of(peer_id), *arguments, peer_id)
+        if self._proxies:
+            options["env"] = PROXIED | options.get("env", {})
         return self.adopt(peer_id, Process(*command, **options))
 
     def begin(self, *ids: str, **options: Any) -> None:

@@ -55,11 +55,10 @@ class ScriptedPeer(Peer):
 class ScriptedCluster(VirtualCluster):
     """Peers that act only when a message is delivered to them or their clock advances."""
 
-    peer_type = ScriptedPeer
-
     def __init__(self, size: int, *, extended: bool = False, **settings: object) -> None:
         # The high maximum timeout prevents unscripted elections. Pre-vote is off unless a test enables it.
-        super().__init__(size, **{"election_timeout_max": 1.0, "prevent_spiral_elections": False, **settings})
+        settings = {"election_timeout_max": 1.0, "prevent_spiral_elections": False, **settings}
+        super().__init__(size, peer_type=ScriptedPeer, **settings)
         self.extended = extended
         self.clocks = dict.fromkeys(self.ids, self.now)
         self.links: dict[tuple[str, str], list[Held]] = {}

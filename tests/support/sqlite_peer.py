@@ -1,6 +1,6 @@
 """A peer of examples/replicated_sqlite.py that compacts often, and freezes on request, so that a test can kill it.
 
-Run it as ``python sqlite_peer.py ID PORT PORT PORT``. It freezes at the point that the file ``freeze-ID`` names.
+Run it as ``python sqlite_peer.py -c CONFIG ID``. It freezes at the point that the file ``freeze-ID`` names.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 from unittest import mock
 
 from zmqraft.api import SnapshotBase
+from zmqraft.config.loading import load_settings
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server import Settings, build_peer
 
@@ -31,7 +32,7 @@ def settings_in(directory: Path) -> Settings:
 
 def reach(point: str) -> None:
     with contextlib.suppress(FileNotFoundError):
-        if Path(f"freeze-{sys.argv[1]}").read_text() == point:
+        if Path(f"freeze-{sys.argv[-1]}").read_text() == point:
             print("frozen", point, flush=True)
             # With `os.kill`, this thread would continue until the main thread has taken the signal.
             signal.raise_signal(signal.SIGSTOP)
@@ -78,11 +79,9 @@ class Database(example.Database):
         super().restore(mock.Mock(chunks=chunks))
 
 
-def main(me: str, *ports: str) -> None:
+def main(config: str, me: str) -> None:
     sqlite3.connect = partial(sqlite3.connect, factory=Connection)
-    peers = [{"id": name, "url": f"tcp://127.0.0.1:{port}"} for name, port in zip("abc", ports, strict=True)]
-    data = {"path": f"log-{me}", "compact": {"afterEntries": 5}}
-    settings = Settings.from_mapping({"id": me, "secret": "sqlite", "peers": peers, "data": data})
+    settings = load_settings(config, id=me)
     with build_peer(settings, state_machine=lambda _: Database(settings_in(Path(me)))) as peer:
         print(peer.url, flush=True)
         peer.wait_closed()
@@ -90,4 +89,4 @@ def main(me: str, *ports: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(*sys.argv[2:])

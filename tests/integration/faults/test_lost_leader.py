@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import signal
 from functools import partial
 from pathlib import Path
@@ -15,9 +14,8 @@ import zmq
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
 from support.local_cluster import transfer_leadership, wait_for
-from support.process import PROXIED
 from support.process_cluster import SECRET, ProcessCluster
-from support.tcp_proxy import Link, Links
+from support.tcp_proxy import Links
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.config.loading import load_settings
@@ -61,25 +59,11 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             assert [client.counters.searches, blocking.counters.searches, embedded.counters.searches] == before
 
 
-class _ProxiedCluster(ProcessCluster):
-    """Each peer reaches the others through a proxy of its own."""
-
-    def __init__(self, directory: Path, links: Links) -> None:
-        self.links: dict[tuple[str, str], Link] = {}
-        super().__init__(directory, 3, electionTimeoutMin=3000, electionTimeoutMax=4000)
-        self.links = {pair: links.open(self.ports[pair[1]]) for pair in itertools.permutations(self.ids, 2)}
-        for peer_id in self.ids:
-            self.configure(peer_id)
-
-    def url(self, peer_id: str, seen_from: str | None = None) -> str:
-        link = self.links.get((seen_from or "", peer_id))
-        return self.urls[peer_id] if link is None else f"tcp://127.0.0.1:{link.port}"
-
-
 @pytest.mark.slow
 def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
-    with Links() as links, _ProxiedCluster(tmp_path, links) as cluster:
-        cluster.start(env=PROXIED)
+    with Links() as links, ProcessCluster(tmp_path, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
+        cluster.insert_proxies(links)
+        cluster.start()
         client = cluster.client()
         before = cluster.wait_applied(client.request_update(None, b"before"))
         for _ in range(10):

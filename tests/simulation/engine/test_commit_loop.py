@@ -30,17 +30,13 @@ class FilePeer(Peer):
         super().receive(deadline)
 
 
-class FileCluster(VirtualCluster):
-    peer_type = FilePeer
-
-
 def engine_iterations(*peers: Peer) -> int:
     return sum(peer.engine_iterations for peer in peers if isinstance(peer, FilePeer))
 
 
 def steady_cluster(*, is_exclusive: bool = False) -> tuple[VirtualCluster, Peer, Peer, Peer]:
     """Return an idle cluster and its peers, leader first. They are in the commit loop, if there is one."""
-    cluster = FileCluster(3, is_bootstrapped=False)
+    cluster = VirtualCluster(3, peer_type=FilePeer, is_bootstrapped=False)
     if is_exclusive:
         for peer in cluster.peers.values():
             peer._make_machine = Appender
