@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import itertools
 import json
 import os
@@ -46,14 +47,17 @@ def install_modules(directory: Path) -> Path:
     expected = (INTEROP / "package.json").read_bytes()
     modules = directory / "node_modules"
     done = directory / "installed"
-    if not (done.exists() and manifest.read_bytes() == expected):
-        directory.mkdir(parents=True, exist_ok=True)
-        done.unlink(missing_ok=True)
-        shutil.rmtree(modules, ignore_errors=True)
-        manifest.write_bytes(expected)
-        command = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock")
-        run_checked(*command, cwd=directory, env=_INSTALL_VARIABLES, timeout=_INSTALL_TIMEOUT_S)
-        done.touch()
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        # One xdist worker installs them, and the others wait.
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (done.exists() and manifest.read_bytes() == expected):
+            done.unlink(missing_ok=True)
+            shutil.rmtree(modules, ignore_errors=True)
+            manifest.write_bytes(expected)
+            command = ("npm", "install", "--no-audit", "--no-fund", "--no-package-lock")
+            run_checked(*command, cwd=directory, env=_INSTALL_VARIABLES, timeout=_INSTALL_TIMEOUT_S)
+            done.touch()
     return modules
 
 
