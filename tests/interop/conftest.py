@@ -14,21 +14,19 @@ import pytest
 from support.node import install_modules, missing_for_node
 
 HERE = Path(__file__).parent
-_missing = pytest.StashKey[str]()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect these tests if zmq-raft cannot run."""
     tests = [item for item in items if HERE in item.path.parents]
-    missing = missing_for_node() if tests else None
-    if missing is not None:
-        config.stash[_missing] = missing
+    if tests and missing_for_node() is not None:
         config.hook.pytest_deselected(items=tests)
         items[:] = [item for item in items if item not in tests]
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if (missing := config.stash.get(_missing, None)) is not None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    # Check again, because under xdist only the workers collect.
+    if (missing := missing_for_node()) is not None:
         terminalreporter.write_line(f"tests/interop is deselected: {missing}, which zmq-raft for Node.js needs")
 
 
