@@ -35,6 +35,7 @@ class Hosts(KeyValueCluster):
         super().__init__(directory)
         self.monitors = {node: free_url().replace("tcp", "http") for node in "abc"}
         self.call_timeout: float = WAIT_TIMEOUT_S
+        self._events: list[list[object]] = []
         (directory / "events").touch()
 
     def deploy(self, nodes: str, *changes: str) -> None:
@@ -60,7 +61,9 @@ class Hosts(KeyValueCluster):
 
     def events(self, kind: str, node: str = "") -> list[list[object]]:
         lines = (self.directory / "events").read_text(encoding="utf-8").split("\n")[:-1]
-        return [rest for each, name, *rest in map(json.loads, lines) if name == kind and node in ("", each)]
+        # The tests poll this, so parse only the new lines.
+        self._events += map(json.loads, lines[len(self._events) :])
+        return [rest for each, name, *rest in self._events if name == kind and node in ("", each)]
 
     def wait_for_more(self, kind: str, nodes: str) -> None:
         for node, count in [(node, len(self.events(kind, node))) for node in nodes]:
@@ -99,7 +102,6 @@ def test_first_program(tmp_path: Path) -> None:
     assert len(PAGE.partition("\n## ")[0].split()) <= 230, "the contract must stay short"
 
 
-@pytest.mark.slow
 def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
     hosts.deploy("abc")
     for changes in ([EXPAND], [EXPAND, SWITCH], [CONTRACT]):
@@ -112,7 +114,6 @@ def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
     assert hosts.events("error") == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("groups", [["abc"], ["a", "b", "c"]], ids="+".join)
 def test_upgrade(hosts: Hosts, groups: list[str]) -> None:
     hosts.call_timeout = 2
@@ -125,7 +126,6 @@ def test_upgrade(hosts: Hosts, groups: list[str]) -> None:
     assert {name for name, _ in hosts.events("error")} <= {"SchemaError", "RequestTimeoutError", "OutcomeUnknownError"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("remedy", [[], [UPGRADE]], ids=["rollback", "fix"])
 def test_failed_upgrade(hosts: Hosts, remedy: list[str]) -> None:
     hosts.call_timeout = 2
