@@ -19,8 +19,9 @@ from websockets.sync.client import connect
 
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
+from support.embedded import SECRET, EmbeddedCluster
 from support.local_cluster import wait_for
-from zmqraft import KeyValue, Peer
+from zmqraft import KeyValue
 
 ROOT = Path(__file__).parents[2]
 PEERS = "abc"
@@ -51,7 +52,6 @@ def test_page_matches_examples(name: str) -> None:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 
 
-@pytest.mark.slow
 def test_log_layer_testing_example() -> None:
     page = (ROOT / "docs/log-layer.md").read_text(encoding="utf-8")
     (snippet,) = re.findall(r"^```python\n(from words import.*?)^```$", page, re.MULTILINE | re.DOTALL)
@@ -85,7 +85,6 @@ def request(method: str, address: str, path: str) -> Any:
         return json.load(response)
 
 
-@pytest.mark.slow
 def test_shared_state(cluster: ScriptCluster) -> None:
     write(cluster, "fastapi_workers.py")
     hosts = serve(cluster, "fastapi_workers", "--workers", "2")
@@ -98,7 +97,6 @@ def test_shared_state(cluster: ScriptCluster) -> None:
         wait_for(lambda address=address: request("GET", address, "/votes") == {"tea": 14}, "the votes")
 
 
-@pytest.mark.slow
 def test_feature_flags(cluster: ScriptCluster) -> None:
     write(cluster, "feature_flags.py")
     hosts = serve(cluster, "feature_flags")
@@ -116,7 +114,6 @@ def test_feature_flags(cluster: ScriptCluster) -> None:
 # --- other recipes ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_scheduler_failover(cluster: ScriptCluster) -> None:
     """One host runs the jobs. When it exits, another one takes over."""
     # The lease must not expire on a busy machine. A clean shutdown releases it.
@@ -135,7 +132,6 @@ def test_scheduler_failover(cluster: ScriptCluster) -> None:
     wait_for(lambda: len(hosts_with_reports()) == 2, "a report from another host")
 
 
-@pytest.mark.slow
 def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
     added = ("name, now, revision=0", "name, datetime(2020, 1, 1, tzinfo=UTC), revision=0")
     write(cluster, "scheduler.py", ('minute="*"', 'year="2021"'), added)
@@ -144,7 +140,6 @@ def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
     wait_for(lambda: any("report written" in cluster.lines(peer) for peer in PEERS), "the report of 2021")
 
 
-@pytest.mark.slow
 def test_job_queue(cluster: ScriptCluster) -> None:
     """The job of a killed worker runs again, and a worker that gets SIGTERM finishes its job."""
     source = (ROOT / "examples/job_queue.py").read_text(encoding="utf-8")
@@ -161,7 +156,6 @@ def test_job_queue(cluster: ScriptCluster) -> None:
     assert (second.readline(), second.wait(WAIT_TIMEOUT_S)) == ("sent to ada", 0)
 
 
-@pytest.mark.slow
 def test_service_discovery(cluster: ScriptCluster) -> None:
     write(cluster, "service_registry.py", ("ttl=10", "ttl=5"))
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
@@ -176,7 +170,6 @@ def test_service_discovery(cluster: ScriptCluster) -> None:
         cluster.wait_for_lines(name, "down: search/127.0.0.1:8001")
 
 
-@pytest.mark.slow
 def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     expected = [f"order {number}" for number in range(6)]
     # The first consumer crashes after writing orders, but before acknowledging them.
@@ -201,11 +194,7 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     assert written() == expected
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    ["counter.py", *(pytest.param(name, marks=pytest.mark.slow) for name in ("visits_pysyncobj.py", "visits.py"))],
-)
+@pytest.mark.parametrize("name", ["counter.py", "visits_pysyncobj.py", "visits.py"])
 def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
     write(cluster, name, ("sleep(1)", "sleep(0.1)"))
     for peer in PEERS:
@@ -223,15 +212,10 @@ def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
 
 def test_copy_from_etcd(cluster: ScriptCluster) -> None:
     """The input is what etcdctl 3.5 prints after `put color red` and `put empty ""`, plus a binary and a leased key."""
-    write(cluster, "copy_from_etcd.py", ("name of the cluster", "secret"))
-    with contextlib.ExitStack() as stack:
-        stores = [KeyValue() for _ in cluster.peers]
-        peers = [
-            stack.enter_context(
-                Peer(each, cluster.peers, store, data_dir=cluster.directory, secret="secret", wait=False)
-            )
-            for each, store in zip(cluster.peers, stores, strict=True)
-        ]
+    write(cluster, "copy_from_etcd.py", ("name of the cluster", SECRET))
+    with EmbeddedCluster(cluster.directory) as embedded:
+        embedded.urls = cluster.peers
+        peer, store = embedded.start(KeyValue)
         process = cluster.python("copy", "copy_from_etcd.py")
         process.send(
             '{"header":{"cluster_id":1,"member_id":1,"revision":3,"raft_term":2},"kvs":[{"key":"Y29sb3I=",'
@@ -242,5 +226,5 @@ def test_copy_from_etcd(cluster: ScriptCluster) -> None:
         process.stdin.close()
         process.finish()
         assert sorted(cluster.lines("copy")) == ["bin", "color", "empty", "skipped 'api', which has a lease"]
-        peers[0].refresh()
-        assert stores[0].items() == {"color": "red", "empty": "", "bin": b"\x08\xff\x01"}
+        peer.refresh()
+        assert store.items() == {"color": "red", "empty": "", "bin": b"\x08\xff\x01"}

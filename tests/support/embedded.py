@@ -6,14 +6,14 @@ import contextlib
 import re
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import transfer_leadership, wait_for
+from support.local_cluster import steady, transfer_leadership, wait_for
 from zmqraft import (
     Client,
     KeyValue,
@@ -27,9 +27,11 @@ from zmqraft import (
     query,
 )
 from zmqraft.cli.keys import create_key
-from zmqraft.core.raft import Raft
 from zmqraft.protocol.url import with_key
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.server import ZmqRaft
+from zmqraft.server.runtime.parts import peer_settings
+from zmqraft.testing.elections import start_elections
 
 SECRET = "sekret"
 #: What `Shop.call` runs, by name.
@@ -95,6 +97,8 @@ class EmbeddedCluster(contextlib.ExitStack):
     Attributes:
         peers: The latest peer that `start` has created, by id.
         objects: Its objects.
+        is_steady: Whether new peers keep their leader as those of a `LocalCluster` do. Otherwise, they have the default
+            timeouts. A single member does not need it.
     """
 
     def __init__(self, directory: Path, ids: str = "abc", *, has_keys: bool = False) -> None:
@@ -104,6 +108,8 @@ class EmbeddedCluster(contextlib.ExitStack):
         self.urls = {peer_id: free_url() for peer_id in ids}
         self.peers: dict[str, Peer] = {}
         self.objects: dict[str, Any] = {}
+        self.is_steady = len(ids) > 1
+        self._steady_peers: list[Peer] = []
         if self.keys is not None:
             self.urls = {each: with_key(url, create_key(self.keys / each, "peer")) for each, url in self.urls.items()}
             for role in ("reader", "writer"):
@@ -113,10 +119,30 @@ class EmbeddedCluster(contextlib.ExitStack):
         """Return the arguments that peers, observers and clients have in common."""
         return {"secret": SECRET, "timeout": WAIT_TIMEOUT_S, "keys": self.keys and self.keys / key}
 
-    def peer(self, peer_id: str, objects: Any, cls: Callable[..., Any] = Peer, **options: Any) -> Any:
+    def peer(self, peer_id: str, objects: Any, cls: Any = Peer, **options: Any) -> Any:
         """Return a peer that is not started."""
         defaults = {"data_dir": self.directory, "limits": ObjectLimits(command_timeout=WAIT_TIMEOUT_S)}
-        return cls(peer_id, self.urls, objects, **{**defaults, **self.options(peer_id), **options})
+        options = {**defaults, **self.options(peer_id), **options}
+        if not self.is_steady:
+            return cls(peer_id, self.urls, objects, **options)
+        # The constructor takes no election timeouts, so take the path of `from_config`, without a file.
+        catalog = catalog_of(objects, options.pop("types", ()))
+        limits = options.pop("limits")
+        wait = options.pop("wait", True)
+        timeout = options.pop("timeout")
+        settings = peer_settings(peer_id, self.urls, **{"bind": None, "pub": None, **options})
+        peer = cls._from_settings(replace(steady(settings), object_limits=limits), catalog, wait, timeout)
+        if not self._steady_peers:
+            self.callback(self._steady_peers.clear)  # A test may close the cluster and start it again.
+            self.enter_context(start_elections(self._steady_rafts))
+        self._steady_peers.append(peer)
+        return peer
+
+    def _steady_rafts(self) -> list[Any]:
+        """Return the Raft peer of each id. That of a standby worker starts late, so prefer the one that runs."""
+        rafts = [raft for peer in self._steady_peers if (raft := peer._node.peer) is not None]
+        rafts.sort(key=lambda raft: raft.state not in ("closed", "failed"))
+        return [*{raft.id: raft for raft in rafts}.values()]
 
     def start(self, create: Callable[[], Any] = Shop, ids: str = "", *, wait: bool = True, **options: Any) -> Any:
         """Start or restart peers, by default all. Return the first one and its objects."""
@@ -144,7 +170,7 @@ class EmbeddedCluster(contextlib.ExitStack):
         return raft
 
     def elect(self, peer_id: str) -> None:
-        """Make a peer the leader. A stall of several seconds can still cause an election; see `pin_leader`."""
+        """Make a peer the leader."""
 
         def is_leader() -> bool:
             for raft in map(self.raft, self.peers.keys() - {peer_id}):
@@ -155,34 +181,13 @@ class EmbeddedCluster(contextlib.ExitStack):
 
         wait_for(is_leader, f"{peer_id} to lead")
 
-    def pin_leader(self, peer_id: str) -> None:
-        """Make a peer the leader, and let it win every later election. Leadership transfers still work."""
-        leader = self.raft(peer_id).engine.raft
-
-        def restrain(raft: Raft) -> None:
-            campaign = raft.become_pre_candidate
-
-            def campaign_if_ahead(now: float, reason: str) -> None:
-                # While the commit loop runs, the leader's log looks shorter than it is.
-                if leader.is_leader and leader.current_term >= raft.log.last_term:
-                    return
-                # Until the peer leads, it may lack entries, and then it cannot win.
-                if (raft.log.last_term, raft.log.last_index) > (leader.log.last_term, leader.log.last_index):
-                    campaign(now, reason)
-
-            raft.become_pre_candidate = campaign_if_ahead  # type: ignore[method-assign]
-
-        for other in self.peers.keys() - {peer_id}:
-            restrain(self.raft(other).engine.raft)
-        self.elect(peer_id)
-
     def compact(self, peer_id: str) -> None:
         """Replace the log of a peer with a snapshot."""
         self.peers[peer_id].refresh()
         self.raft(peer_id).compact(force=True).result(WAIT_TIMEOUT_S)
 
     def corrupt(self, peer_id: str) -> None:
-        """Add the attribute ``stray`` to the `Shop` in one peer's memory. Call `pin_leader` for another one first."""
+        """Add the attribute ``stray`` to the `Shop` in one peer's memory. `elect` another one first."""
 
         def flip() -> None:
             replica = self.peers[peer_id]._node.replica

@@ -4,24 +4,29 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any, Self
 
 import zmq
 
 from support.command import WAIT_TIMEOUT_S, free_url
 from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.protocol.url import with_key
+from zmqraft.server import build_peer
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.parts import open_log, open_persistence
 from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.testing.elections import STEADY_TIMEOUTS, start_elections
 
 SECRET = b"sekret"
 #: Settings for a `LocalCluster`, whose secret is otherwise random.
 WITH_SECRET = {"secret": SECRET.decode()}
-#: Election timeouts for child processes whose leader must not change. See also tests/integration/conftest.py.
+#: Election timeouts for child processes whose leader must not change.
 RELAXED_TIMEOUTS = {"election_timeout_min": 3.0, "election_timeout_max": 4.0}
 
 
@@ -67,6 +72,76 @@ def key_of_peer(path: Path) -> Keys:
     if not path.exists():
         create_key(path, "peer")
     return Keys(path)
+
+
+def steady(settings: Settings) -> Settings:
+    """Return the settings with the long election timeouts of a `LocalCluster`."""
+    return replace(
+        settings,
+        election_timeout_min=STEADY_TIMEOUTS["electionTimeoutMin"] / 1000,
+        election_timeout_max=STEADY_TIMEOUTS["electionTimeoutMax"] / 1000,
+    )
+
+
+class SteadyCluster(contextlib.ExitStack):
+    """Peers with individual settings, which keep their leader as those of a `LocalCluster` do.
+
+    Entering starts a peer for each of ``settings``, and waits for nothing. Leaving closes all peers and clients.
+
+    Attributes:
+        peers: The latest peer of each id. It may be closed.
+    """
+
+    def __init__(self, settings: Iterable[Settings] = ()) -> None:
+        super().__init__()
+        self._initial_settings = settings
+        self.peers: dict[str, Any] = {}
+
+    def __enter__(self) -> Self:
+        self.enter_context(start_elections(self._blocking_peers))
+        try:
+            for settings in self._initial_settings:
+                self.add(settings)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def add(self, settings: Settings, machine: Any = None, **factories: Any) -> ZmqRaft:
+        """Start a peer, after closing the previous one with its id. ``factories`` are those of `build_peer`."""
+        if settings.id in self.peers:
+            self.peers[settings.id].close()
+        if machine is not None:
+            factories["state_machine"] = lambda _: machine
+        peer = self.enter_context(build_peer(steady(settings), **factories))
+        self.peers[peer.id] = peer
+        return peer
+
+    def client(self, keys: Path | None = None) -> ZmqRaftClient:
+        """Return a new client of the peers that have been started."""
+        urls = [peer.url for peer in self.peers.values()]
+        return self.enter_context(ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S))
+
+    def leader(self) -> ZmqRaft:
+        """Wait until all running peers follow the same leader, and return it."""
+
+        def find_leaders() -> list[ZmqRaft]:
+            leader_ids = {peer.leader_id for peer in self._running_peers()}
+            return [peer for peer in self._running_peers() if leader_ids == {peer.id}]
+
+        wait_for(find_leaders, "a leader")
+        return find_leaders()[0]
+
+    def wait_applied(self) -> None:
+        """Wait until all running peers have applied everything that the leader has committed."""
+        index = self.leader().read_index(timeout=None).result(WAIT_TIMEOUT_S)
+        wait_for(lambda: all(peer.last_applied >= index for peer in self._running_peers()), f"index {index}")
+
+    def _blocking_peers(self) -> list[ZmqRaft]:
+        return [*self.peers.values()]
+
+    def _running_peers(self) -> list[ZmqRaft]:
+        return [peer for peer in self._blocking_peers() if peer.state != "closed"]
 
 
 class RawClient:

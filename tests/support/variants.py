@@ -18,7 +18,7 @@ from typing import Any
 import zmqraft.asyncio
 import zmqraft.client
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import SECRET, cluster_settings
+from support.local_cluster import SECRET, SteadyCluster, cluster_settings, steady
 from support.sqlite_stores import open_log
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli.keys import create_key
@@ -26,7 +26,7 @@ from zmqraft.config.settings import BroadcastSettings, Settings
 from zmqraft.constants import RESULT_SIZE_MAX
 from zmqraft.errors import CommandError, ConfigurationError
 from zmqraft.protocol import LogEntry
-from zmqraft.server import build_peer
+from zmqraft.server import ZmqRaft, build_peer
 
 
 @dataclass(frozen=True)
@@ -200,8 +200,8 @@ class _Blocking:
         return partial(self._loop.submit if returns_future else self._loop.call, value)
 
 
-class Cluster(contextlib.ExitStack):
-    """The peers and clients of one test, with default settings. They are closed on exit."""
+class Cluster(SteadyCluster):
+    """The peers and clients of one test, in one variant."""
 
     def __init__(self, variant: Variant, directory: Path) -> None:
         super().__init__()
@@ -213,7 +213,6 @@ class Cluster(contextlib.ExitStack):
         self.machine_class: Any = AsyncWords if variant.is_asyncio else Words
         # By peer id. A restart replaces the peer and its state machine.
         self.settings: dict[str, Settings] = {}
-        self.peers: dict[str, Any] = {}
         self.machines: dict[str, Any] = {}
 
     def configure(self, size: int) -> None:
@@ -236,11 +235,11 @@ class Cluster(contextlib.ExitStack):
         machine = self.machine_class()
         build = zmqraft.asyncio.build_peer if self.variant.is_asyncio else build_peer
         storage = {"log": open_log} if self.variant.has_custom_log else {}
-        peer = self._open(build, self.settings[peer_id], state_machine=lambda _: machine, **storage)
+        peer = self._open(build, steady(self.settings[peer_id]), state_machine=lambda _: machine, **storage)
         self.callback(machine.resumed.set)
-        peer.start(**options)
         self.peers[peer_id] = peer
         self.machines[peer_id] = machine
+        peer.start(**options)
         return peer
 
     def leader_first(self) -> list[Any]:
@@ -261,6 +260,9 @@ class Cluster(contextlib.ExitStack):
             options["keys"] = self._keys / "admin"
         urls = [peer.url for peer in self.settings["1"].peers]
         return self._open(cls, urls, secret=SECRET, timeout=WAIT_TIMEOUT_S, **options)
+
+    def _blocking_peers(self) -> list[ZmqRaft]:
+        return [peer.peer if self.variant.is_asyncio else peer for peer in super()._blocking_peers()]
 
     def _open(self, factory: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self.variant.is_asyncio:

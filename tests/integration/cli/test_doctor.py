@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
-from support.local_cluster import SECRET, cluster_settings, wait_for
+from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.config.loading import load_settings
@@ -58,6 +58,7 @@ def expect(problems: Mapping[str, list[str]], *arguments: str | Path, status: in
 
 
 def test_successive_failures(tmp_path: Path) -> None:
+    """The peers have real timeouts, because the leader must notice the loss of its quorum."""
     first, _, third = settings = cluster_settings(tmp_path, 3)
     config = write_config(tmp_path, first.peer_urls, secret=SECRET.decode())
     with contextlib.ExitStack() as stack:
@@ -126,9 +127,9 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     probes: list[Cluster] = []
     # Not a LocalCluster, whose ids would collide with the new names.
     settings = cluster_settings(tmp_path_factory.mktemp("healthy"), 3)
-    with build_peer(settings[0]) as first, build_peer(settings[1]), build_peer(settings[2]):
+    with SteadyCluster(settings):
         # An alias of a member's URL.
-        address = ClusterAddress((first.url.replace("127.0.0.1", "localhost"),), SECRET, WAIT_TIMEOUT_S)
+        address = ClusterAddress((settings[0].url.replace("127.0.0.1", "localhost"),), SECRET, WAIT_TIMEOUT_S)
 
         def is_healthy() -> bool:
             probes.append(cluster := address.probe())

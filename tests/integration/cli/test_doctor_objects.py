@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import threading
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
+from support.embedded import SECRET, EmbeddedCluster
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
@@ -86,25 +86,16 @@ class Broken(Upgraded):
         raise ValueError(PRIVATE)
 
 
-class Hosts(contextlib.ExitStack):
+class Hosts(EmbeddedCluster):
     """Embedded peers, whose code can be replaced."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
-        self.urls = {"a": free_url()}
-        self._directory = directory
-        self._peers: dict[str, Peer] = {}
-
     def deploy(self, peer_id: str, office: Replicated | None, **limits: Any) -> Peer:
-        if peer_id in self._peers:
-            self._peers[peer_id].close()
-        options: dict[str, Any] = {"data_dir": self._directory, "secret": "s", "limits": ObjectLimits(**limits)}
         objects = {} if office is None else {"Office": office}
-        self._peers[peer_id] = Peer(peer_id, self.urls, objects, wait=len(self.urls) == 1, **options)
-        return self.enter_context(self._peers[peer_id])
+        self.start(lambda: objects, peer_id, wait=len(self.urls) == 1, limits=ObjectLimits(**limits))
+        return self.peers[peer_id]
 
     def probe(self) -> Cluster:
-        cluster = ClusterAddress((*self.urls.values(),), b"s", WAIT_TIMEOUT_S).probe()
+        cluster = ClusterAddress((*self.urls.values(),), SECRET.encode(), WAIT_TIMEOUT_S).probe()
         assert PRIVATE not in json.dumps([*cluster.objects.values()])
         public = run_checks(dataclasses.replace(cluster, is_public=True))
         assert [each.kind for each in public] == [each.kind for each in run_checks(cluster)]
@@ -131,7 +122,7 @@ def findings(cluster: Cluster) -> list[Finding]:
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     monkeypatch.setattr(node, "_ORPHANS_INTERVAL", 0.05)
-    with Hosts(tmp_path) as started:
+    with Hosts(tmp_path, "a") as started:
         yield started
 
 
@@ -153,7 +144,7 @@ def test_bug_is_reported_for_ten_minutes(hosts: Hosts, caplog: pytest.LogCapture
     for _ in range(2):
         with pytest.raises(AttributeError):
             peer.apply(office.typo, PRIVATE)
-    with Client(hosts.urls, secret="s") as client, pytest.raises(NameError):
+    with Client(hosts.urls, secret=SECRET) as client, pytest.raises(NameError):
         client.query(Office.count)
     in_query, in_command = hosts.expect("failing command", "failing command")
     assert f"NameError at {__file__}:" in in_query.message
@@ -276,7 +267,7 @@ def test_undecodable_job(hosts: Hosts) -> None:
     report = dataclasses.make_dataclass("Report", [])
     peer = hosts.deploy("a", jobs := JobQueue[report]())  # type: ignore[valid-type]
     peer.apply(jobs.put, report())
-    with Client(hosts.urls, secret="s", timeout=WAIT_TIMEOUT_S) as client:
+    with Client(hosts.urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         assert not [*JobQueue.consume(client.options(object="Office"), wait=0)]
     assert "Office has set aside 1 job(s)" in hosts.expect("undecodable jobs")[0].message
     for job in jobs.consume(peer, wait=0):
@@ -285,9 +276,9 @@ def test_undecodable_job(hosts: Hosts) -> None:
     hosts.expect()
 
 
-@pytest.mark.slow
 def test_rolling_deploys(hosts: Hosts) -> None:
     hosts.urls |= {"b": free_url(), "c": free_url()}
+    hosts.is_steady = True
 
     def deploy(peer_ids: str, cls: type[Replicated]) -> None:
         peers = [hosts.deploy(peer_id, cls()) for peer_id in peer_ids]
@@ -317,7 +308,7 @@ def test_failed_replica(hosts: Hosts) -> None:
 
 def test_cluster_time_that_is_ahead_can_be_reset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read = LeaderClock.read
-    with Hosts(tmp_path) as hosts:
+    with Hosts(tmp_path, "a") as hosts:
         with monkeypatch.context() as patch:
             patch.setattr(LeaderClock, "read", lambda *args: read(*args[:-1], args[-1] + 365.5 * 86400))
             hosts.deploy("a", Office())
@@ -325,7 +316,7 @@ def test_cluster_time_that_is_ahead_can_be_reset(tmp_path: Path, monkeypatch: py
         (finding,) = hosts.expect("cluster time")
         assert "365 days" in finding.message
         assert "zmqraft timers reset-time" in finding.remedy
-        reset = ("timers", "reset-time", "--yes", "-u", hosts.urls["a"], "-k", "s")
+        reset = ("timers", "reset-time", "--yes", "-u", hosts.urls["a"], "-k", SECRET)
         printed(*reset)
         hosts.deploy("a", Office())
         hosts.expect()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 import shlex
@@ -12,15 +11,12 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
-from support.local_cluster import wait_for
+from support.local_cluster import SteadyCluster, wait_for
 from support.process import running_peer
 from support.variants import Words
 from zmqraft.config.loading import load_settings
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
-from zmqraft.server.builder import build_peer
-
-pytestmark = pytest.mark.slow
 
 
 def mode(path: Path) -> int:
@@ -123,9 +119,8 @@ def test_adds_peer_while_member_is_down(tmp_path: Path) -> None:
     assert run_command("init", tmp_path, *addresses, "--spare", spare).returncode == 0
     config = tmp_path / "cluster.yaml"
     options = ("-c", config, "--timeout", str(WAIT_TIMEOUT_S))
-    with contextlib.ExitStack() as stack:
-        settings = [load_settings(config, id=name) for name in "abcd"]
-        a, b, c, d = (stack.enter_context(build_peer(each, state_machine=lambda _: Words())) for each in settings)
+    with SteadyCluster() as cluster:
+        a, b, c, d = (cluster.add(load_settings(config, id=name), Words()) for name in "abcd")
         wait_for(lambda: all(peer.is_admitted for peer in (a, b, c)), "the bootstrap")
         c.close()
         printed("log", "append", *options, input=b"word")

@@ -19,8 +19,6 @@ from zmqraft.protocol.schema import Protocols
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import NO_RESPONSE
 
-pytestmark = pytest.mark.slow
-
 
 def member(peers: FakePeers, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Run the command with the secret of the scripted peers."""
@@ -180,8 +178,8 @@ def test_set_fails_after_concurrent_change(small: FakePeers) -> None:
 
 
 def test_transfer() -> None:
-    """On a busy machine, a transfer may time out or an election may intervene, so each step is retried."""
-    with LocalCluster(None, settings=WITH_SECRET) as cluster:
+    """A member counts as stopped after an election timeout. That is short here, so each step is retried."""
+    with LocalCluster(None, settings=WITH_SECRET | {"electionTimeoutMin": 400, "electionTimeoutMax": 600}) as cluster:
 
         def transfer(*arguments: str) -> subprocess.CompletedProcess[bytes]:
             options = ("-u", cluster.peers["a"].url, "-k", SECRET.decode(), "--timeout", "2", "--json")

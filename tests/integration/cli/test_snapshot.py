@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, WITH_SECRET, admitted, cluster_settings, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, admitted, cluster_settings, steady, wait_for
 from zmqraft import KeyValue, Peer
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli import main
@@ -39,6 +40,12 @@ def start(settings: Settings) -> ZmqRaft:
     return build_peer(settings, state_machine=lambda _: Text())
 
 
+@pytest.fixture
+def cluster() -> Iterator[SteadyCluster]:
+    with SteadyCluster() as cluster:
+        yield cluster
+
+
 def force(url: str, member_id: str, *options: str) -> int:
     return main(["snapshot", "-u", url, "-k", SECRET.decode(), member_id, *options])
 
@@ -48,8 +55,8 @@ def damage(path: Path) -> None:
 
 
 def test_compacts_only_the_named_member() -> None:
-    with LocalCluster(Text, settings=WITH_SECRET) as cluster:
-        peers = [*cluster.peers.values()]
+    with LocalCluster(Text, settings=WITH_SECRET) as local:
+        peers = [*local.peers.values()]
         peers[0].apply(b"a")
         follower = next(peer for peer in peers if peer.state != "leader")
         index = follower.read_index(timeout=None).result(WAIT_TIMEOUT_S)
@@ -57,7 +64,7 @@ def test_compacts_only_the_named_member() -> None:
         assert [peer for peer in peers if peer.engine.log.first_index > index] == [follower]
 
 
-def test_waits_for_a_lagging_member(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_waits_for_a_lagging_member(cluster: SteadyCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     released = threading.Event()
 
     class Blocked(Text):
@@ -66,16 +73,16 @@ def test_waits_for_a_lagging_member(tmp_path: Path, capsys: pytest.CaptureFixtur
             return super().apply(entry)
 
     first, second, third = map(admitted, cluster_settings(tmp_path, 3))
-    with start(first) as peer, start(second):
-        peer.apply(b"a")
-        index = peer.read_index(timeout=None).result(WAIT_TIMEOUT_S)
-        with build_peer(third, state_machine=lambda _: Blocked()) as lagging:
-            code = force(peer.url, "3", "--timeout", "1")
-            released.set()
-            assert code == 1
-            assert "is committed; retry with a longer --timeout" in capsys.readouterr().err
-            assert force(peer.url, "3") == 0
-            assert lagging.engine.log.snapshot.index >= index
+    peer, _ = (cluster.add(each, Text()) for each in (first, second))
+    peer.apply(b"a")
+    index = peer.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+    lagging = cluster.add(third, Blocked())
+    code = force(peer.url, "3", "--timeout", "1")
+    released.set()
+    assert code == 1
+    assert "is committed; retry with a longer --timeout" in capsys.readouterr().err
+    assert force(peer.url, "3") == 0
+    assert lagging.engine.log.snapshot.index >= index
 
 
 def test_fails_if_the_member_restarts_and_lags_again(
@@ -90,16 +97,19 @@ def test_fails_if_the_member_restarts_and_lags_again(
         assert force(peer.url, "1", "--allow-lag") == 0
 
 
-def test_needs_a_quorum_to_know_what_is_committed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    first, second, third = map(admitted, cluster_settings(tmp_path, 3))
-    with start(second) as other, start(third):
-        with start(first) as peer:
-            peer.apply(b"a")
-            wait_for(lambda: force(peer.url, "1") == 0, "a snapshot")
-        other.apply(b"missed")
-    with start(first) as peer:
-        assert force(peer.url, "1", "--timeout", "1") == 1
-        assert "no leader has confirmed" in capsys.readouterr().err
+def test_needs_a_quorum_to_know_what_is_committed(
+    cluster: SteadyCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    peer, second, third = (cluster.add(admitted(each), Text()) for each in cluster_settings(tmp_path, 3))
+    peer.apply(b"a")
+    wait_for(lambda: force(peer.url, "1") == 0, "a snapshot")
+    peer.close()
+    second.apply(b"missed")
+    second.close()
+    third.close()
+    cluster.add(peer.settings, Text())
+    assert force(peer.url, "1", "--timeout", "1") == 1
+    assert "no leader has confirmed" in capsys.readouterr().err
 
 
 def test_refuses_a_state_machine_without_restore(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,39 +141,49 @@ def test_replaces_damaged_snapshot_at_unchanged_index(tmp_path: Path) -> None:
         assert peer.engine.log.find_request(request_id) == 2
 
 
-def test_ends_the_wait_of_a_member_with_a_damaged_snapshot(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_ends_the_wait_of_a_member_with_a_damaged_snapshot(
+    cluster: SteadyCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     first, second, third = cluster_settings(tmp_path, 3)
-    with start(first) as peer, ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
-        with start(second), start(third) as victim:
-            peer.apply(b"a")
-            victim.read_index(timeout=None).result(WAIT_TIMEOUT_S)
-            assert force(peer.url, "3") == 0
-        damage(third.data.snapshot_path)
+    peer, other, victim = (cluster.add(each, Text()) for each in (first, second, third))
+    peer.apply(b"a")
+    victim.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+    assert force(peer.url, "3") == 0
+    victim.close()
+    other.close()
+    damage(third.data.snapshot_path)
+    with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
         stopped = threading.Event()
         stack.callback(stopped.set)
-        starting = pool.submit(build_peer, third, state_machine=lambda _: Text(), stopped=stopped.is_set)
+        starting = pool.submit(build_peer, steady(third), state_machine=lambda _: Text(), stopped=stopped.is_set)
         wait_for(lambda: "run zmqraft snapshot" in caplog.text, "the advice")
         assert force(peer.url, "1", "--timeout", "2", "--allow-lag") == 0
         with starting.result(WAIT_TIMEOUT_S) as repaired:
+            cluster.peers["3"] = repaired
             assert repaired.apply(b"b") == b"ab"
 
 
-def test_restarted_donor_recognizes_a_repairing_member(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restarted_donor_recognizes_a_repairing_member(
+    cluster: SteadyCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     first, second, third = (replace(each, index_file_capacity=8) for each in cluster_settings(tmp_path, 3))
-    with start(first) as one, start(second) as two, start(third) as victim:
-        for _ in range(20):
-            victim.apply(b"a")
-        for peer in (one, two, victim):
-            wait_for(lambda peer=peer: peer.is_admitted, "the admission")
-        oldest = min(third.data.log_path.glob("*/**/*.rlog"))
-        victim.compact(force=True).result(WAIT_TIMEOUT_S)
-        wait_for(lambda: not oldest.exists(), "the deletion")
+    peers = [cluster.add(each, Text()) for each in (first, second, third)]
+    victim = peers[2]
+    for _ in range(20):
+        victim.apply(b"a")
+    wait_for(lambda: all(peer.is_admitted for peer in peers), "the admission")
+    oldest = min(third.data.log_path.glob("*/**/*.rlog"))
+    victim.compact(force=True).result(WAIT_TIMEOUT_S)
+    wait_for(lambda: not oldest.exists(), "the deletion")
+    for peer in reversed(peers):
+        peer.close()
     damage(third.data.snapshot_path)
-    with start(first) as peer, start(second), ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
+    peer, _ = (cluster.add(each, Text()) for each in (first, second))
+    with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
         peer.apply(b"b")
         stopped = threading.Event()
         stack.callback(stopped.set)
-        starting = pool.submit(build_peer, third, state_machine=lambda _: Text(), stopped=stopped.is_set)
+        starting = pool.submit(build_peer, steady(third), state_machine=lambda _: Text(), stopped=stopped.is_set)
         wait_for(lambda: "run zmqraft snapshot" in caplog.text, "the advice")
         wait_for(lambda: force(peer.url, "1", "--timeout", "1") == 0, "the snapshot")
         with starting.result(WAIT_TIMEOUT_S) as repaired:
@@ -185,13 +205,14 @@ def test_objects_give_up_their_history(tmp_path: Path) -> None:
         assert store.get("key") == "value"
 
 
-def test_refuses_beside_a_member_that_may_run_zmq_raft(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    first, second, _ = map(admitted, cluster_settings(tmp_path, 3))
-    with start(first) as peer, start(second):
-        peer.apply(b"a")
-        assert force(peer.url, "1", "--allow-lag") == 1
-        assert "3 might be running zmq-raft" in capsys.readouterr().err
-        assert peer.engine.log.first_index == 1
+def test_refuses_beside_a_member_that_may_run_zmq_raft(
+    cluster: SteadyCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    peer, _ = (cluster.add(admitted(each), Text()) for each in cluster_settings(tmp_path, 3)[:2])
+    peer.apply(b"a")
+    assert force(peer.url, "1", "--allow-lag") == 1
+    assert "3 might be running zmq-raft" in capsys.readouterr().err
+    assert peer.engine.log.first_index == 1
 
 
 def test_reports_failures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

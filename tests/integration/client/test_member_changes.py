@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +13,7 @@ from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S
 from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers
-from support.local_cluster import SECRET, cluster_settings
+from support.local_cluster import SECRET, SteadyCluster, cluster_settings
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError, NotSupportedError, RequestError
 from zmqraft.protocol import Protocols, decode_json
@@ -27,13 +25,10 @@ from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 def urls(tmp_path: Path) -> Iterator[dict[str, str]]:
     """The URLs of three running peers. "1" is the only member, and the others are spares."""
     settings = cluster_settings(tmp_path, 3)
-    with contextlib.ExitStack() as stack:
-        for each in settings:
-            stack.enter_context(build_peer(replace(each, peers=each.peers[:1], spares=each.peers[1:])))
+    with SteadyCluster(replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in settings):
         yield {each.id: each.url for each in settings}
 
 
-@pytest.mark.slow_except("blocking")
 def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, str]) -> None:
     async def scenario() -> None:
         async with clients.ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
@@ -45,14 +40,7 @@ def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, st
     clients.run(scenario(), count_descriptors=False)
 
 
-@pytest.mark.slow_except("asyncio")
 def test_transfers_leadership(clients: Clients, urls: dict[str, str]) -> None:
-    async def transfer(client: Any, peer_id: str | None) -> str:
-        """Retry, because a transfer may time out on a busy machine."""
-        while True:
-            with contextlib.suppress(RequestError):
-                return str(await client.transfer_leadership(peer_id))
-
     async def scenario() -> None:
         async with clients.ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             assert await client.transfer_leadership("1") == "1"
@@ -61,16 +49,19 @@ def test_transfers_leadership(clients: Clients, urls: dict[str, str]) -> None:
             with pytest.raises(ConfigurationError, match="'2' is not a member"):
                 await client.transfer_leadership("2")
             await client.add_member("2", urls["2"])
-            assert await transfer(client, "2") == (await client.request_config()).leader_id == "2"
-            assert await transfer(client, None) == (await client.request_config()).leader_id == "1"
+            assert await client.transfer_leadership("2") == (await client.request_config()).leader_id == "2"
+            assert await client.transfer_leadership() == (await client.request_config()).leader_id == "1"
 
     clients.run(scenario(), count_descriptors=False)
 
 
-def test_failed_transfer_ends_without_timeout(urls: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_transfer_ends_without_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The transfer fails after an election timeout, so that is short here."""
     monkeypatch.setattr(LeadershipTransfer, "_is_ready", lambda *_: False)
-    with ZmqRaftClient(urls["1"], secret=SECRET) as client:
-        client.add_member("2", urls["2"], timeout=WAIT_TIMEOUT_S)
+    settings = cluster_settings(tmp_path, 2, election_timeout_min=1.0, election_timeout_max=1.2)
+    first, second = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in settings)
+    with build_peer(first), build_peer(second), ZmqRaftClient(first.url, secret=SECRET) as client:
+        client.add_member("2", second.url, timeout=WAIT_TIMEOUT_S)
         with pytest.raises(RequestError, match="2 did not take over, and 1 is the leader"):
             client.transfer_leadership("2")
 

@@ -20,7 +20,7 @@ import zmq
 
 from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import SECRET, cluster_settings, wait_for
+from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.process import run_program
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress
@@ -33,7 +33,6 @@ from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.transport import binding
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8, and TCP_INFO"),
 ]
 
@@ -292,8 +291,8 @@ def test_timeout_errors_describe_connection_state(
 
 def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> None:
     settings = cluster_settings(tmp_path, 3)
-    with contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(build_peer(each)) for each in settings]
+    with SteadyCluster(settings) as cluster:
+        peers = [*cluster.peers.values()]
         for peer in peers:
             peer.submit(b"x").result(WAIT_TIMEOUT_S)
         peers[0].close()
@@ -302,8 +301,8 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
         def link_url(self: Settings, peer_id: str, url: str) -> str:
             return "tcp://gone.test:1" if (self.id, peer_id) == ("1", "2") else real(self, peer_id, url)
 
-        stack.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
-        stack.enter_context(build_peer(settings[0]))
+        cluster.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
+        cluster.add(settings[0])
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         text = "1 cannot reach 2, although both are up: tcp://gone.test:1 has a host name that does not resolve"
         wait_for(lambda: any(text in each.message for each in run_checks(address.probe())), "the finding")

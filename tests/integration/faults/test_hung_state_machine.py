@@ -13,9 +13,6 @@ from zmqraft.errors import RequestError
 from zmqraft.protocol import EntryBatch
 from zmqraft.testing import LocalCluster
 
-#: Timeouts in milliseconds that rule out other leader changes, after which a retry would hang the next leader.
-STABLE_LEADER = {"electionTimeoutMin": 5000, "electionTimeoutMax": 8000}
-
 
 class Gated(StateMachineBase):
     """Its entries hang while a test holds ``gate``, and the query "hang" until ``release`` is set."""
@@ -34,9 +31,8 @@ class Gated(StateMachineBase):
         return data
 
 
-@pytest.mark.slow
 def test_hung_leader_hands_over_and_is_reported() -> None:
-    with LocalCluster(Gated, settings=STABLE_LEADER) as cluster:
+    with LocalCluster(Gated) as cluster:
         client = cluster.client()
         client.request_update(None, b"before")
         hung_id = client.request_config().leader_id
@@ -48,9 +44,8 @@ def test_hung_leader_hands_over_and_is_reported() -> None:
         assert f"The state machine of {hung_id} has kept work waiting".encode() in doctor.stdout
 
 
-@pytest.mark.slow
 def test_hung_query_fails_and_does_not_hang_next_leader() -> None:
-    with LocalCluster(Gated, settings=STABLE_LEADER) as cluster, contextlib.ExitStack() as stack:
+    with LocalCluster(Gated) as cluster, contextlib.ExitStack() as stack:
         for machine in cluster.machines.values():
             stack.callback(machine.release.set)
         client = cluster.client()

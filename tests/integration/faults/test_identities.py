@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import shutil
 from collections.abc import Iterator
@@ -12,27 +11,25 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
-from support.local_cluster import wait_for
+from support.local_cluster import SteadyCluster, steady, wait_for
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
 from zmqraft.config.loading import load_settings
 from zmqraft.server import ZmqRaft, build_peer
-
-pytestmark = pytest.mark.slow
 
 SECRET = "the same"
 #: Long enough for a client to find a peer of the wrong cluster.
 WRONG_S = 1.5
 
 
-class Peers:
+class Peers(SteadyCluster):
     """The URLs of the peers "1" to "3", and their log messages."""
 
-    def __init__(self, directory: Path, log: pytest.LogCaptureFixture, stack: contextlib.ExitStack) -> None:
+    def __init__(self, directory: Path, log: pytest.LogCaptureFixture) -> None:
+        super().__init__()
         self.directory = directory
         self.urls = {str(number): f"tcp://127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
         self._log = log
-        self._stack = stack
 
     def start(self, peer_id: str, members: str = "123", folder: str = "", **settings: Any) -> ZmqRaft:
         """Start a peer with its data in a folder, and with these members in its configuration file."""
@@ -41,7 +38,9 @@ class Peers:
         config = write_config(
             directory, [[each, self.urls[each]] for each in members], **{"secret": SECRET, **settings}
         )
-        return self._stack.enter_context(build_peer(load_settings(config, id=peer_id)))
+        loaded = load_settings(config, id=peer_id)
+        # A peer in another folder is not part of the cluster.
+        return self.enter_context(build_peer(steady(loaded))) if folder else self.add(loaded)
 
     def has_logged(self, peer_id: str, text: str) -> bool:
         messages = (record.getMessage() for record in self._log.records)
@@ -50,8 +49,8 @@ class Peers:
 
 @pytest.fixture
 def peers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Peers]:
-    with contextlib.ExitStack() as stack:
-        yield Peers(tmp_path, caplog, stack)
+    with Peers(tmp_path, caplog) as peers:
+        yield peers
 
 
 def test_clients_and_peers_stay_with_their_cluster(peers: Peers) -> None:

@@ -17,7 +17,7 @@ from support.command import (
     run_command,
     write_config,
 )
-from support.local_cluster import SECRET, WITH_SECRET, cluster_settings, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_settings, wait_for
 from support.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
@@ -71,7 +71,8 @@ def test_copy_starts_only_as_confirmed_move(tmp_path: Path, original: ZmqRaft) -
 def test_copy_of_unlisted_peer_does_not_start(tmp_path: Path, has_keys: bool) -> None:
     """A peer that was added with a bind address has no address of its own in the file."""
     first, second = cluster_settings(tmp_path, 2, keys=tmp_path / "keys" if has_keys else None)
-    with build_peer(first) as one, build_peer(second) as two:
+    with SteadyCluster([first, second]) as cluster:
+        one, two = cluster.peers.values()
         wait_for(lambda: one.is_admitted and two.is_admitted and two.commit_index, "the bootstrap")
     unlisted = replace(second, peers=first.peers[:1], router_bind=free_url())
     build_peer(unlisted).close()

@@ -47,8 +47,8 @@ def take_screenshots(page: Page, name: str) -> None:
             page.screenshot(Path(directory, f"{name}-{width}.png"))
 
 
-@pytest.mark.slow
 def test_tracks_failover_and_membership(tmp_path: Path) -> None:
+    """The peers have real timeouts, because the leader must notice the loss of its quorum."""
     settings = {each.id: each for each in cluster_settings(tmp_path, 3)}
     urls, www = dict(settings["1"].peer_urls), WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
     with contextlib.ExitStack() as stack:
@@ -116,6 +116,7 @@ def served_text(url: str) -> str:
         return str(response.read().decode())
 
 
+@pytest.mark.quick
 def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_path: Path) -> None:
     url, office = f"http://127.0.0.1:{free_ports(1)[0]}", Office()
     peer = Peer("a", {"a": free_url()}, office, data_dir=tmp_path / "data", secret="", www=url, timeout=WAIT_TIMEOUT_S)

@@ -23,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, write_config
-from support.local_cluster import admitted, cluster_settings, wait_for
+from support.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
 from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE
@@ -75,6 +75,7 @@ def values(text: str) -> dict[str, float]:
     }
 
 
+@pytest.mark.quick
 def test_leader_and_follower_metrics() -> None:
     def summary(peer: ZmqRaft) -> tuple[float, ...]:
         (registry := CollectorRegistry()).register(PeerCollector(peer))
@@ -205,11 +206,11 @@ def test_observer_is_ready_while_it_has_a_leader(tmp_path: Path) -> None:
 
 def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
     settings = [admitted(each) for each in cluster_settings(tmp_path, 3)]
-    with build_peer(settings[0]) as peer, served(peer) as url:
+    with SteadyCluster() as cluster, served(cluster.add(settings[0])) as url:
         assert get(f"{url}/livez") == (200, "ok\n")
         assert get(f"{url}/readyz") == (503, "no leader is known; a quorum may be unavailable\n")
-        with build_peer(settings[1]):
-            wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
+        cluster.add(settings[1])
+        wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
 
 
 def test_liveness_fails_when_stalled_or_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,6 +241,7 @@ def test_asyncio_peer_is_live_before_its_start(tmp_path: Path) -> None:
     assert source.liveness_error() == "the peer has stopped"
 
 
+@pytest.mark.quick
 def test_run_serves_monitor(tmp_path: Path) -> None:
     peer, www = free_ports(2)
     url = f"http://127.0.0.1:{www}"
@@ -287,11 +289,8 @@ def test_zmq_raft_monitor_endpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """zmq-raft's page requests the members, then the URL of each monitor, then its events."""
     settings = cluster_settings(tmp_path, 2)
     www = WebMonitorSettings(enable=True, host="127.0.0.1", port=free_ports(1)[0])
-    with (
-        build_peer(settings[0]) as first,
-        build_peer(replace(settings[1], webmonitor=www)),
-        served(first) as url,
-    ):
+    with SteadyCluster() as cluster, served(first := cluster.add(settings[0])) as url:
+        cluster.add(replace(settings[1], webmonitor=www))
         wait_for(lambda: first.is_admitted, "admission")  # Until then, its role is "Client".
         assert json.loads(get(f"{url}/status")[1]) == {"peers": [list(peer) for peer in settings[0].peer_urls]}
         monkeypatch.setattr(app, "TIMEOUT", WAIT_TIMEOUT_S)

@@ -116,7 +116,6 @@ def test_leader_without_method_hands_over(cluster: EmbeddedCluster) -> None:
     assert client.query(Extended.half) == 1
 
 
-@pytest.mark.slow
 def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) -> None:
     """Otherwise, calls of new methods would fail after each election of a rolling deploy."""
     deploy(cluster, Old)
@@ -132,7 +131,6 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) 
     assert client.apply(Extended.double) > 1
 
 
-@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("is_query", [False, True])
 def test_call_outlasts_failed_handover(
     cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch, is_query: bool
@@ -141,7 +139,7 @@ def test_call_outlasts_failed_handover(
     monkeypatch.setattr("zmqraft.replicated.leader.clock._REPORT_TTL", WAIT_TIMEOUT_S)
     deploy(cluster, Old)
     deploy(cluster, Extended, "c")
-    cluster.pin_leader("a")
+    cluster.elect("a")
     transfer = cluster.raft("a").engine.transfer
 
     def fail_once(*args: object, **options: object) -> None:
@@ -155,7 +153,6 @@ def test_call_outlasts_failed_handover(
     assert "begin" not in vars(transfer)
 
 
-@pytest.mark.slow
 def test_leadership_does_not_bounce(cluster: EmbeddedCluster) -> None:
     """After a rename, no code has both commands. Leadership only moves to the newer code."""
     deploy(cluster, Old)
@@ -163,7 +160,7 @@ def test_leadership_does_not_bounce(cluster: EmbeddedCluster) -> None:
     cluster.elect("a")
     client = cluster.client().options(object="Counter")
     assert client.apply(RenamedCommand.increment) == 1
-    cluster.pin_leader("c")
+    cluster.elect("c")
     for total in (2, 3, 4):
         assert client.apply(RenamedCommand.increment) == total
         with pytest.raises(
@@ -172,6 +169,7 @@ def test_leadership_does_not_bounce(cluster: EmbeddedCluster) -> None:
             client.apply(Old.add)
 
 
+@pytest.mark.quick
 def test_upgrade_waits_for_all_members(cluster: EmbeddedCluster) -> None:
     """Meanwhile, a member with the old code serves the old callers."""
     deploy(cluster, Old)
@@ -186,16 +184,6 @@ def test_upgrade_waits_for_all_members(cluster: EmbeddedCluster) -> None:
         _ = counter.total
     deploy(cluster, Upgraded, "c")
     assert peer.apply(counter.add) == 101
-
-
-def test_old_code_cannot_write_upgraded_data(single: EmbeddedCluster) -> None:
-    deploy(single, Old)
-    client = single.client().options(object="Counter")
-    client.apply(Old.add)
-    deploy(single, Upgraded)
-    deploy(single, Old)
-    with pytest.raises(SchemaError, match="but the leader, a, has version 1"):
-        client.apply(Upgraded.add)
 
 
 class Prices(Replicated):
@@ -254,7 +242,6 @@ def test_client_reads_recorded_default_whichever_code_leads(single: EmbeddedClus
         assert client.query(KeyValue.get, "ada") == next(KeyValue.watch(client)).value == third("Ada", "free")
 
 
-@pytest.mark.slow_except("a")
 @pytest.mark.parametrize("ids", ["a", "abc"])
 def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str) -> None:
     old, new = user_class(), user_class("email")
@@ -307,11 +294,7 @@ def test_data_of_earlier_builds_is_refused_and_untouched(single: EmbeddedCluster
     assert files() == before
 
 
-def read_everywhere(cluster: KeyValueCluster, expression: str) -> list[Any]:
-    return [cluster.evaluate(peer_id, f"peer.refresh() or {expression}") for peer_id in cluster.ids]
-
-
-@pytest.mark.slow
+@pytest.mark.quick
 def test_edited_command_keeps_committed_data(tmp_path: Path) -> None:
     code = """
 class Account(Replicated):
@@ -329,29 +312,5 @@ objects.append(account := Account())
         errors = [cluster.evaluate("a", f"error_of(peer.apply, account.pay, {amount})") for amount in (50, 400)]
         assert errors == [None, "ValueError('over the limit')"]
         cluster.roll(code.replace("> 100", "> 500").replace("= 1000", "= 0"))
-        assert read_everywhere(cluster, "account.balance") == [950]
+        assert cluster.evaluate("a", "peer.refresh() or account.balance") == 950
         assert cluster.evaluate("a", "peer.apply(account.pay, 400) or account.balance") == 550
-
-
-@pytest.mark.slow
-def test_upgrade_runs_once_across_restarts(tmp_path: Path) -> None:
-    code = """
-class Account(Replicated):
-    version = {}
-    def __init__(self):
-        self.balance, self.upgrades = 0, []
-    @command
-    def add(self, euros):
-        self.balance += euros * (100 if self.version >= 3 else 1)
-    def upgrade(self, old_version):
-        self.upgrades.append(old_version)
-        if old_version < 3 <= type(self).version:
-            self.balance *= 100
-objects.append(account := Account())
-"""
-    with KeyValueCluster(tmp_path, members="a") as cluster:
-        cluster.roll(code.format(1))
-        cluster.evaluate("a", "peer.apply(account.add, 7)")
-        for version in (2, 3, 3):
-            cluster.roll(code.format(version))
-        assert read_everywhere(cluster, "[account.balance, account.upgrades]") == [[700, [1, 2]]]

@@ -73,7 +73,7 @@ class Caller(contextlib.ExitStack):
         cluster.peers["a"] = peer = cluster.peer("a", self.target, aio.Peer if self.is_async else Peer)
         self._use(peer)
         self._run(peer.start).result(WAIT_TIMEOUT_S)
-        cluster.pin_leader(leader_id)
+        cluster.elect(leader_id)
 
     def _use(self, handle: Any) -> None:
         self.handle = handle
@@ -130,14 +130,13 @@ def attach(caller: Caller, cluster: EmbeddedCluster, role: str) -> None:
     """Start the cluster, and open the path. The leader is a, unless that is the caller's role of follower."""
     if role == "client":
         cluster.start()
-        cluster.pin_leader("a")
+        cluster.elect("a")
         caller.connect(cluster)
     else:
         caller.join(cluster, "a" if role == "leader" else "b")
     caller.open_path()
 
 
-@pytest.mark.slow_except("blocking-client", "asyncio-leader")
 @pytest.mark.parametrize("role", ["client", "leader", "follower"])
 def test_calls_bypass_the_session_until_the_leader_changes(cluster: EmbeddedCluster, caller: Caller, role: str) -> None:
     attach(caller, cluster, role)
@@ -163,7 +162,6 @@ def test_calls_bypass_the_session_until_the_leader_changes(cluster: EmbeddedClus
     assert caller.apply("add") == next(totals)
 
 
-@pytest.mark.slow_except("blocking-leader")
 @pytest.mark.parametrize("role", ["client", "leader"])
 def test_slow_command_is_sent_again_and_runs_once(
     cluster: EmbeddedCluster, caller: Caller, gate: Gate, role: str, monkeypatch: pytest.MonkeyPatch
@@ -185,7 +183,6 @@ def test_slow_command_is_sent_again_and_runs_once(
     wait_for(leaves_the_path, "a slow call on the direct path")
 
 
-@pytest.mark.slow_except("asyncio")
 def test_call_fails_over_when_the_connection_is_lost(cluster: EmbeddedCluster, caller: Caller, gate: Gate) -> None:
     cluster.start()
     cluster.elect("a")
@@ -208,7 +205,6 @@ def test_call_times_out(single: EmbeddedCluster, caller: Caller, monkeypatch: py
     assert caller.apply("add") == 1
 
 
-@pytest.mark.slow_except("blocking")
 def test_call_waits_for_a_lagging_replica(
     cluster: EmbeddedCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,7 +287,6 @@ def call_with_handler(call: Callable[[], object], number: int, handler: Callable
     return next(lines) > number
 
 
-@pytest.mark.slow_except("True-leader")
 @pytest.mark.parametrize("role", ["client", "leader"])
 @pytest.mark.parametrize("is_interrupt", [True, False])
 def test_signal_handler_can_run_anywhere(single: EmbeddedCluster, role: str, is_interrupt: bool) -> None:
@@ -315,7 +310,6 @@ def test_signal_handler_can_run_anywhere(single: EmbeddedCluster, role: str, is_
     assert line > 20
 
 
-@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("closes_path", [False, True])
 def test_other_threads_continue_during_signal_handler(single: EmbeddedCluster, closes_path: bool) -> None:
     peer, shop = single.start()

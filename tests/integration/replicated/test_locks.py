@@ -213,18 +213,16 @@ def test_waiters_get_lock_in_order(peers: Peers, peer: Peer, name: str) -> None:
     assert order == [*"cab"]
 
 
+@pytest.mark.quick
 def test_holder_and_waiter_survive_leader_change(tmp_path: Path) -> None:
-    peers, leaders = {peer_id: free_url() for peer_id in "abc"}, list[str | None]()
-    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
-        members = {me: Peer(me, peers, [], data_dir=tmp_path, secret="s", wait=False) for me in peers}
-        for member in members.values():
-            member.on("leader", lambda leader_id, _: leaders.append(leader_id))
-            stack.enter_context(member)
-        client = stack.enter_context(Client(peers, secret="s", timeout=WAIT_TIMEOUT_S))
+    with ThreadPoolExecutor() as pool, EmbeddedCluster(tmp_path) as cluster:
+        cluster.start(list)
+        cluster.elect("a")
+        client = cluster.client()
         with client.lock("job", ttl=TTL) as first:
-            waiting = pool.submit(stack.enter_context, client.lock("job", ttl=TTL))
+            waiting = pool.submit(cluster.enter_context, client.lock("job", ttl=TTL))
             wait_for(lambda: client.locks()["job"].waiters, "the waiter")
-            members[[*filter(None, leaders)][-1]].close()
+            cluster.peers["a"].close()
             assert client.locks()["job"].holder.token == first.token
         assert waiting.result(WAIT_TIMEOUT_S).token > first.token
 
@@ -257,7 +255,6 @@ def test_keys_protect_locks(tmp_path: Path) -> None:
         assert reader.locks() == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("force", [False, True])
 def test_holder_with_long_ttl_learns_of_break_soon(peer: Peer, peers: Peers, name: str, force: bool) -> None:
     with Client(peers, secret="s") as client:
@@ -268,7 +265,6 @@ def test_holder_with_long_ttl_learns_of_break_soon(peer: Peer, peers: Peers, nam
             pass
 
 
-@pytest.mark.slow
 def test_holder_keeps_no_read_pending(peer: Peer, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     keys: list[bytes] = []
     add = Watches.add
@@ -284,7 +280,6 @@ def test_holder_keeps_no_read_pending(peer: Peer, name: str, monkeypatch: pytest
     assert encode_key(lock.id) not in keys
 
 
-@pytest.mark.slow
 def test_admin_frees_lock_of_revoked_key(tmp_path: Path) -> None:
     with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         create_key(tmp_path / "keys" / "admin", "admin")
@@ -534,7 +529,6 @@ def test_run_on_one_stops_when_peer_fails(tmp_path: Path, monkeypatch: pytest.Mo
         assert (process.finish(), process.output) == (0, ["cancelled", "failed"]), process
 
 
-@pytest.mark.slow
 def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
     peers = {peer_id: free_url() for peer_id in "abc"}
     with contextlib.ExitStack() as stack:

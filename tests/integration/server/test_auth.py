@@ -19,7 +19,7 @@ from zmq.utils import z85
 
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
-from support.local_cluster import RawClient, cluster_settings, key_of_peer, wait_for
+from support.local_cluster import RawClient, SteadyCluster, cluster_settings, key_of_peer, wait_for
 from support.tcp_proxy import Links
 from zmqraft import constants
 from zmqraft.api import StateMachineBase
@@ -73,14 +73,6 @@ def wait_until_closed(connection: socket.socket) -> None:
             pass
 
 
-@contextlib.contextmanager
-def running(settings: Sequence[Settings]) -> Iterator[list[ZmqRaft]]:
-    with contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(build_peer(each)) for each in settings]
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        yield peers
-
-
 @pytest.fixture(scope="module")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_keys(tmp_path_factory.mktemp("keys"))
@@ -89,8 +81,8 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def peer(keys: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZmqRaft]:
     """A single-peer cluster."""
-    with running(secure_settings(tmp_path_factory.mktemp("peer"), 1, keys)) as (peer,):
-        yield peer
+    with SteadyCluster(secure_settings(tmp_path_factory.mktemp("peer"), 1, keys)) as cluster:
+        yield cluster.leader()
 
 
 # --- roles ----------------------------------------------------------------------------------------------------------
@@ -161,6 +153,7 @@ def test_roles_of_apply_and_query(peer: ZmqRaft, keys: Path) -> None:
                 reader.apply(b"data")
 
 
+@pytest.mark.quick
 def test_reader_and_writer_permissions(peer: ZmqRaft, keys: Path) -> None:
     with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as writer:
         index = writer.request_update(None, b"data")
@@ -278,12 +271,11 @@ def test_admin_can_add_peer(tmp_path: Path) -> None:
     keys = make_keys(tmp_path / "keys")
     first, second = secure_settings(tmp_path, 2, keys)
     url = second.url
-    with running([replace(first, peers=first.peers[:1])]) as (peer,):
+    with SteadyCluster([replace(first, peers=first.peers[:1])]) as cluster:
+        peer = cluster.leader()
         joining = replace(second, peers=first.peers[:1], router_bind=second.bind_url, broadcast=BroadcastSettings())
-        with (
-            build_peer(joining) as other,
-            ZmqRaftClient(peer.url, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin,
-        ):
+        other = cluster.add(joining)
+        with ZmqRaftClient(peer.url, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin:
             admin.request_config_update(None, [("1", peer.url), ("2", url)])
             index = admin.request_update(None, b"for both")
             wait_for(lambda: other.engine.last_applied >= index, "the entry")
@@ -464,7 +456,8 @@ def test_keys_prevent_replay(tmp_path: Path, keys: Path, has_keys: bool) -> None
 def test_adds_and_revokes_key(tmp_path: Path) -> None:
     """No restart is needed, and revocation applies to open connections."""
     keys = make_keys(tmp_path / "keys")
-    with running(secure_settings(tmp_path, 1, keys)) as (peer,):
+    with SteadyCluster(secure_settings(tmp_path, 1, keys)) as cluster:
+        peer = cluster.leader()
         create_key(keys / "late", "writer")
         with (
             ZmqRaftClient(peer.url, keys=keys / "late", timeout=WAIT_TIMEOUT_S) as client,
@@ -485,7 +478,6 @@ def test_adds_and_revokes_key(tmp_path: Path) -> None:
             assert subscriber.last_index < last
 
 
-@pytest.mark.slow
 def test_revoked_key_cannot_use_earlier_connections(tmp_path: Path) -> None:
     """Both connections are closed, and one that has not subscribed yet gets no broadcast."""
     keys = make_keys(tmp_path / "keys")
@@ -493,7 +485,8 @@ def test_revoked_key_cannot_use_earlier_connections(tmp_path: Path) -> None:
     assert settings.keys is not None
     assert settings.broadcast.url is not None
     broadcast_url, reader = with_key(settings.broadcast.url, settings.keys.public), Keys(keys / "reader")
-    with running([settings]) as (peer,), contextlib.ExitStack() as stack:
+    with SteadyCluster([settings]) as cluster, contextlib.ExitStack() as stack:
+        peer = cluster.leader()
         context = stack.enter_context(zmq.Context())
 
         def connected(kind: int, url: str) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:

@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 from support.golden import load
-from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
+from support.local_cluster import SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import (
     EntryBatch,
@@ -31,6 +31,8 @@ from zmqraft.protocol import (
 )
 from zmqraft.server.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
+
+pytestmark = pytest.mark.quick
 
 CASES: list[dict[str, Any]] = load("conversations.json")["cases"]
 SINGLE = [case for case in CASES if case["server"] == "single peer, leader"]
@@ -247,16 +249,14 @@ CHECKS = {
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
     """Not a LocalCluster, because the recording has the ids "1" to "3"."""
-    peers = [build_peer(each) for each in cluster_settings(tmp_path_factory.mktemp("three"), 3)]
-    with peers[0], peers[1], peers[2]:
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        yield peers
+    with SteadyCluster(cluster_settings(tmp_path_factory.mktemp("three"), 3)) as cluster:
+        cluster.leader()
+        yield [*cluster.peers.values()]
 
 
 @pytest.mark.parametrize("case", THREE, ids=[f"{case['server']}, {case['case']}" for case in THREE])
 def test_three_peers(three: list[ZmqRaft], case: dict[str, Any]) -> None:
     targets_leader = case["server"].endswith("leader")
-    wait_for(lambda: all(peer.leader_id == three[0].leader_id for peer in three), "one leader for all")
     peer = next(peer for peer in three if (peer.state == "leader") == targets_leader)
     wait_for(lambda: peer.last_applied == max(each.engine.log.last_index for each in three) > 0, "the peer to catch up")
     with RawClient(peer.url) as client:

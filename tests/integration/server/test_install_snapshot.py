@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, admitted, cluster_settings, wait_for
+from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, steady, wait_for
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.config.settings import Settings
 from zmqraft.errors import PeerFailedError
@@ -68,7 +68,7 @@ class Leader:
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
-    settings = admitted(cluster_settings(tmp_path, 2, **RELAXED_TIMEOUTS)[0])
+    settings = admitted(steady(cluster_settings(tmp_path, 2)[0]))
     return dataclasses.replace(settings, broadcast=dataclasses.replace(settings.broadcast, url=None))
 
 

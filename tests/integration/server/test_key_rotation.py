@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +15,15 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
 from support.hostile import RawConnection
-from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_peer, transfer_leadership, wait_for
+from support.local_cluster import (
+    SECRET,
+    RawClient,
+    SteadyCluster,
+    cluster_settings,
+    key_of_peer,
+    transfer_leadership,
+    wait_for,
+)
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
@@ -29,50 +37,7 @@ from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.repair import Repair
 from zmqraft.server.runtime.parts import open_persistence
-from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage.log.snapshots import DamagedSnapshotError
-
-pytestmark = pytest.mark.slow
-
-
-class RestartableCluster:
-    """Running peers, by id."""
-
-    def __init__(self, settings: Sequence[Settings]) -> None:
-        self.settings = {each.id: each for each in settings}
-        self.peers: dict[str, ZmqRaft] = {}
-
-    def start(self, peer_id: str) -> None:
-        self.peers[peer_id] = peer = build_peer(self.settings[peer_id])
-        peer.start()
-
-    def restart(self, settings: Settings) -> None:
-        """Restart a peer with other settings, and wait until it has caught up."""
-        self.peers[settings.id].close()
-        self.settings[settings.id] = settings
-        self.start(settings.id)
-        self.wait_until_applied()
-
-    def wait_until_applied(self) -> None:
-        """Wait until all peers have applied everything that is committed now."""
-        index = max(peer.commit_index for peer in self.peers.values())
-        wait_for(lambda: all(peer.last_applied >= index for peer in self.peers.values()), f"index {index}")
-
-    def leader(self) -> ZmqRaft:
-        wait_for(lambda: any(peer.state == "leader" for peer in self.peers.values()), "a leader")
-        return next(peer for peer in self.peers.values() if peer.state == "leader")
-
-
-@contextlib.contextmanager
-def running(settings: Sequence[Settings]) -> Iterator[RestartableCluster]:
-    cluster = RestartableCluster(settings)
-    try:
-        for each in settings:
-            cluster.start(each.id)
-        yield cluster
-    finally:
-        for peer in cluster.peers.values():
-            peer.close()
 
 
 class Load(threading.Thread):
@@ -130,10 +95,11 @@ def test_enables_keys_on_running_cluster(tmp_path: Path) -> None:
         create_key(keys / role, role)
     addresses = with_plain_urls(settings, keys)
     members = [(peer.id, peer.url) for peer in addresses]
-    with running(settings) as cluster:
+    with SteadyCluster(settings) as cluster:
         with Load([each.url for each in settings], None) as old_load:
             for each in settings:
-                cluster.restart(with_keys(each, addresses, keys))
+                cluster.add(with_keys(each, addresses, keys))
+                cluster.wait_applied()
                 old_load.wait_for_more()
             with Load(members, keys / "writer") as load:
                 peers = [{"id": peer.id, "url": peer.url, "plain": peer.plain} for peer in addresses]
@@ -143,13 +109,14 @@ def test_enables_keys_on_running_cluster(tmp_path: Path) -> None:
                 assert run_command("member", "list", "-c", config).stderr == b""
                 result = run_command("member", "update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
                 assert result.returncode == 0, result.stderr.decode()
-                cluster.wait_until_applied()
+                cluster.wait_applied()
                 load.wait_for_more()
                 old_load.wait_for_more()
                 old_load.__exit__()
                 only_keys = [replace(peer, plain=None) for peer in addresses]
                 for each in settings:
-                    cluster.restart(with_keys(each, only_keys, keys))
+                    cluster.add(with_keys(each, only_keys, keys))
+                    cluster.wait_applied()
                     load.wait_for_more()
         assert cluster.leader().peers == dict(members)
 
@@ -162,17 +129,15 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
     first, second, _ = with_plain_urls(settings, keys)
     plain = settings[0].peers[2]
     addresses = [first, second, replace(plain, url=with_key(plain.url, "none"))]
-    with running([*(with_keys(each, addresses, keys) for each in settings[:2]), settings[2]]) as cluster:
+    with SteadyCluster([*(with_keys(each, addresses, keys) for each in settings[:2]), settings[2]]) as cluster:
         urls = [(peer.id, peer.url) for peer in addresses]
-        leader = cluster.leader()
-        with ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as client:
-            for target_id in ("1", "2", "3"):
-                if target_id != leader.id:
-                    transfer_leadership(leader, target_id)
-                    leader = cluster.leader()
-                client.request_update(None, b"data")
-            with pytest.raises(RequestError, match="needs the public key of the peer, because the cluster uses keys"):
-                client.request_config_update(None, urls)
+        client = cluster.enter_context(ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S))
+        for target_id in "123":
+            if cluster.leader().id != target_id:
+                transfer_leadership(cluster.leader(), target_id)
+            client.request_update(None, b"data")
+        with pytest.raises(RequestError, match="needs the public key of the peer, because the cluster uses keys"):
+            client.request_config_update(None, urls)
         # The encrypted URLs still enforce roles.
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "2", 1000, 1000, 1000)
         with RawClient(first.url, keys=key_of_peer(keys / "reader")) as reader:
@@ -191,7 +156,7 @@ def test_plaintext_clients_reach_peer_behind_nat(tmp_path: Path) -> None:
     (own,), port = with_plain_urls([settings], keys), free_ports(1)[0]
     addresses = [replace(own, url=own.url.replace("127.0.0.1", "192.0.2.1"), plain=f"tcp://192.0.2.1:{port}")]
     bind = with_key(own.url, "")
-    with running([replace(with_keys(settings, addresses, keys), router_bind=bind)]) as cluster:
+    with SteadyCluster([replace(with_keys(settings, addresses, keys), router_bind=bind)]) as cluster:
         cluster.leader()
         for url, key in ((f"tcp://127.0.0.1:{port}", None), (own.url, key_of_peer(keys / "1"))):
             with RawClient(url, keys=key) as client:
@@ -208,7 +173,7 @@ def test_returning_peer_accepts_rotated_leader_key(tmp_path: Path, is_new: bool)
     keys = tmp_path / "keys"
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 3, keys=keys)
-    with running(settings) as cluster:
+    with SteadyCluster(settings) as cluster:
         wait_for(lambda: all(peer.engine.last_applied for peer in cluster.peers.values()), "the bootstrap")
         cluster.peers["3"].close()
         if is_new:
@@ -223,16 +188,15 @@ def test_returning_peer_accepts_rotated_leader_key(tmp_path: Path, is_new: bool)
             # Without the third peer, the change needs the second one, with its new key.
             change = executor.submit(admin.request_config_update, None, [*members.items()])
             wait_for(lambda: cluster.peers["1"].engine.raft.configuration.urls == members, "the new key")
-            cluster.peers["2"].close()
-            cluster.settings["2"] = replace(settings[1], peers=tuple(peers), keys=new_key)
-            cluster.start("2")
+            cluster.add(replace(settings[1], peers=tuple(peers), keys=new_key))
             change.result(WAIT_TIMEOUT_S)
             if cluster.leader().id != "2":
                 transfer_leadership(cluster.leader(), "2")
-            cluster.settings["3"] = replace(settings[2], peers=tuple(peers)) if is_new else settings[2]
-            cluster.start("3")
+            # It queries the members after an election timeout, so it keeps the real one.
+            returning = replace(settings[2], peers=tuple(peers)) if is_new else settings[2]
+            third = cluster.enter_context(build_peer(returning))
             index = admin.request_update(None, b"data")
-            wait_for(lambda: cluster.peers["3"].engine.last_applied >= index, "the entry")
+            wait_for(lambda: third.engine.last_applied >= index, "the entry")
 
 
 def test_peer_rejects_own_replaced_key(tmp_path: Path) -> None:
@@ -256,7 +220,8 @@ def test_rejects_changes_that_would_partition_members(tmp_path: Path) -> None:
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 2, keys=keys)
     urls = [(each.id, each.url) for each in settings]
-    with running(settings), ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as admin:
+    with SteadyCluster(settings) as cluster:
+        admin = cluster.client(keys / "admin")
         for members, reason in {
             (*urls, ("3", "tcp://127.0.0.1:1")): "needs the public key of the peer",
             (("1", with_key(urls[0][1], "")),): "must be consistent",
@@ -273,7 +238,7 @@ def test_subscriber_with_keys_skips_plaintext_publisher(tmp_path: Path, caplog: 
     create_key(keys / "writer", "writer")
     addresses = with_plain_urls(settings, keys)
     with (
-        running([with_keys(settings[0], addresses, keys)]),
+        SteadyCluster([with_keys(settings[0], addresses, keys)]),
         ZmqRaftSubscriber(addresses[0].url, secret=SECRET, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as subscriber,
         ZmqRaftSubscriber(settings[0].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as plain_subscriber,
     ):
@@ -305,7 +270,7 @@ def test_settings_and_keys_must_match(tmp_path: Path, changes: dict[str, object]
 def test_plaintext_client_cannot_forge_key(tmp_path: Path, name: bytes) -> None:
     """A plaintext client can forge the User-Id property, in which libzmq reports the key."""
     settings, keys = cluster_settings(tmp_path, 1), tmp_path / "keys"
-    with running([with_keys(settings[0], with_plain_urls(settings, keys), keys)]) as cluster:
+    with SteadyCluster([with_keys(settings[0], with_plain_urls(settings, keys), keys)]) as cluster:
         peer = cluster.leader()
         port = int(settings[0].url.rpartition(":")[2])
         with RawConnection(port, b"DEALER", b"\7User-Id" + len(name).to_bytes(4, "big") + name) as connection:

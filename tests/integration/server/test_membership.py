@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import admitted, cluster_settings, wait_for
+from support.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
 from support.process_cluster import SECRET, ProcessCluster, check_entries
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
-from zmqraft.server.builder import build_peer
 from zmqraft.storage.state.raft_persistence import RaftPersistence
 
 #: Updates per second.
@@ -85,7 +84,6 @@ def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         client.request_update(None, b"together")
 
 
-@pytest.mark.slow
 def test_learner_fetches_large_updates(tmp_path: Path) -> None:
     """Members receive them in AppendEntries requests, but a learner receives them in responses."""
     with ProcessCluster(tmp_path, 1) as cluster:
@@ -96,7 +94,6 @@ def test_learner_fetches_large_updates(tmp_path: Path) -> None:
         change(cluster, cluster.client(), "12")
 
 
-@pytest.mark.slow
 def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
     """Add two peers, remove the leader, and replace the others one by one.
 
@@ -141,7 +138,6 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
         assert all(log == logs[0] for log in logs)
 
 
-@pytest.mark.slow
 def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
     """After each restart, the learner resumes where it stopped."""
     with ProcessCluster(tmp_path, 1) as cluster:
@@ -158,7 +154,6 @@ def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
         assert cluster.entries("2")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
 
 
-@pytest.mark.slow
 def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
     """The removed peer refers clients with an outdated configuration file to the current members."""
     with ProcessCluster(tmp_path, 1) as cluster:
@@ -183,13 +178,13 @@ def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
 
 def test_member_with_invalid_url_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A follower must store any configuration that its leader sends, and may lead with it later."""
-    with contextlib.ExitStack() as stack:
+    with SteadyCluster() as cluster:
         peers = []
         for settings in map(admitted, cluster_settings(tmp_path, 2)):
             state = RaftPersistence.open(settings.data.raft_path, peer_id=settings.id, cluster=settings.secret)
             with contextlib.closing(state):
                 state.update_peers([*settings.peer_urls, ("3", "ipc://three")], None, 0)
-            peers.append(stack.enter_context(build_peer(settings)))
+            peers.append(cluster.add(settings))
         for peer in peers * 10:
             peer.submit(b"update").result(30)
         assert [peer.error for peer in peers] == [None, None]

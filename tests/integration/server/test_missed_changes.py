@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, key_of_peer, wait_for
+from support.local_cluster import SECRET, RawClient, SteadyCluster, admitted, cluster_settings, key_of_peer, wait_for
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
@@ -19,8 +19,6 @@ from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import with_key
 from zmqraft.server.builder import build_peer
 from zmqraft.server.transport import sockets
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -38,6 +36,7 @@ def may_request_votes(url: str, keys: Keys) -> bool:
 
 
 def test_elects_member_whose_addition_was_missed(tmp_path: Path) -> None:
+    """This is about an election, so the peers have real timeouts."""
     keys = tmp_path / "keys"
     create_key(keys / "admin", "admin")
     settings = cluster_settings(tmp_path, 4, keys=keys)
@@ -70,8 +69,8 @@ def test_limits_of_peer_role(tmp_path: Path) -> None:
     def address(peer_id: str, name: str) -> PeerAddress:
         return PeerAddress(peer_id, with_key(free_url(), key_of_peer(keys / name).public))
 
-    with build_peer(second), build_peer(first) as peer:
-        wait_for(lambda: peer.last_applied, "the stored configuration")
+    with SteadyCluster([first, second]) as cluster:
+        cluster.wait_applied()
     rotated = replace(third.peers[2], url=with_key(third.url, key_of_peer(keys / "rotated").public))
     listed = (*first.peers[:2], rotated, address("4", "listed"), address("5", "reader"))
     # It must not give up on the leader that the test imitates.

@@ -20,7 +20,7 @@ import zmq
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import SECRET, WITH_SECRET, RawClient, cluster_settings, wait_for
+from support.local_cluster import SECRET, WITH_SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
@@ -263,22 +263,20 @@ def test_slow_state_machine_does_not_stall_peer(tmp_path: Path) -> None:
     """The peer keeps leading and accepting updates, and the queue of entries to apply is bounded."""
     machine = Recorder()
     settings = cluster_settings(tmp_path, 3)
-    with build_peer(settings[1]), build_peer(settings[2]), in_memory_peer(settings[0], machine) as slow:
+    with SteadyCluster(settings[1:]) as cluster:
+        slow = cluster.add(settings[0], machine, persistence=lambda _: MemoryPersistence(), log=lambda _: MemoryLog())
         machine.may_apply.clear()
-        urls = [each.url for each in settings[0].peers]
-        try:
-            with ZmqRaftClient(urls, secret=SECRET, timeout=60.0) as client:
-                futures = [client.submit_update(bytes(100_000)) for _ in range(300)]
-                wait_for(lambda: slow.engine.raft.commit_index >= 300, "commits while nothing is applied")
-                term = slow.engine.raft.current_term
-                assert slow.engine.last_applied == 0
-                assert slow.engine.submitted_index <= 18 * 11
-                machine.may_apply.set()
-                assert len({future.result() for future in futures}) == 300
-                wait_for(lambda: len(machine.data) == 300, "all to be applied")
-                assert slow.engine.raft.current_term == term
-        finally:
-            machine.may_apply.set()
+        cluster.callback(machine.may_apply.set)
+        client = cluster.client()
+        futures = [client.submit_update(bytes(100_000)) for _ in range(300)]
+        wait_for(lambda: slow.engine.raft.commit_index >= 300, "commits while nothing is applied")
+        term = slow.engine.raft.current_term
+        assert slow.engine.last_applied == 0
+        assert slow.engine.submitted_index <= 18 * 11
+        machine.may_apply.set()
+        assert len({future.result() for future in futures}) == 300
+        wait_for(lambda: len(machine.data) == 300, "all to be applied")
+        assert slow.engine.raft.current_term == term
 
 
 def test_custom_message_round_trip(settings: Settings) -> None:

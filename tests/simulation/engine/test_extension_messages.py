@@ -6,12 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import RELAXED_TIMEOUTS, cluster_settings, wait_for
+from support.local_cluster import SteadyCluster, cluster_settings, wait_for
 from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
-from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import COMMIT_NOTICE
 from zmqraft.protocol import Protocols, decode_uint
-from zmqraft.server.builder import build_peer
 
 
 def notices(cluster: VirtualCluster) -> list[list[bytes]]:
@@ -194,17 +192,15 @@ class TestCommitNotice:
 def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
     """Regression test: with ZMQ_SNDHWM 1, a Capabilities request right after an append was always dropped."""
     # Not a LocalCluster, which would delay the load until all peers have caught up.
-    peers = [build_peer(each) for each in cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)]
-    with peers[0], peers[1], peers[2]:
-        wait_for(lambda: all(peer.leader_id for peer in peers), "a leader")
-        leader = next(peer for peer in peers if peer.state == "leader")
-        with ZmqRaftClient([peer.url for peer in peers], secret=leader.secret, timeout=60.0) as client:
+    with SteadyCluster(cluster_settings(tmp_path, 3)) as cluster:
+        leader = cluster.leader()
+        client = cluster.client()
 
-            def busy_until_known() -> bool:
-                list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
-                return all(peer.is_zmqraft for peer in leader.engine.outbound.peers.values())
+        def busy_until_known() -> bool:
+            list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
+            return all(peer.is_zmqraft for peer in leader.engine.outbound.peers.values())
 
-            wait_for(busy_until_known, "the Capabilities responses")
+        wait_for(busy_until_known, "the Capabilities responses")
 
 
 @pytest.mark.slow
