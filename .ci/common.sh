@@ -86,10 +86,13 @@ passed() {
   [ ! -e "$work/skipped" ] || cat "$work/skipped"
 }
 
+# The slow tests that rarely fail for a commit, which only .ci/weekly runs.
+weekly_tests=(tests/model tests/integration/bench/test_commands.py)
+
 # test_fallbacks PYTEST...: other tests check each fallback against its compiled module. These check that the fallbacks
 # work together.
 test_fallbacks() {
-  ZMQRAFT_REQUIRE_EXTENSIONS=0 ZMQRAFT_NO_EXTENSIONS=1 "$@" -q -n 2 --dist loadfile -m 'not slow' \
+  ZMQRAFT_REQUIRE_EXTENSIONS=0 ZMQRAFT_NO_EXTENSIONS=1 "$@" -q -n 2 --dist loadfile \
     --hypothesis-profile quick tests/unit/{test_accel,storage/log/test_file_log}.py \
     tests/unit/replicated/store/test_{entries,equivalence,transactions}.py \
     tests/unit/replicated/{leader/test_executor,recipes/test_key_value_commands,test_watches}.py \

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 import zmqraft
 from support.builds import BUILDS, COMPILED, PURE, build_module, build_name, module_over
 from support.command import releasing_ports
+from support.reruns import Reruns
 
 # Machines are slow and shared, so there are no deadlines. Every run has the same examples, unless
 # --hypothesis-profile=explore is given.
@@ -32,9 +33,15 @@ settings.register_profile("explore", settings.get_profile("default"), derandomiz
 settings.register_profile("quick", settings.get_profile("default"), max_examples=30)
 settings.load_profile("default")
 
+_TESTS = Path(__file__).parent
+#: The tests in these folders are slow, unless they are marked as quick. Elsewhere, it is the other way around.
+_SLOW_FOLDERS = ("chaos", "docs", "fuzz", "integration", "interop", "model")
 #: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
 _SLOWEST = (
     "docs/test_site.py",
+    "integration/server/test_contract.py",
+    "docs/test_replicated_sqlite.py",
+    "docs/test_deploys.py",
     "docs/test_tickets.py",
     "simulation/test_mutants.py",
     "integration/faults/test_networks.py",
@@ -56,21 +63,32 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=1, help="the seed of the random tests (default: 1)")
     parser.addoption("--fuzz-seconds", type=float, help="CPU time per target (tests/fuzz)")
     parser.addoption("--rewrite", action="store_true", help="update transcripts and mutant seeds (tests/simulation)")
+    parser.addoption("--rerun", type=Path, metavar="FILE", help="rerun failed integration tests, and list them in FILE")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Unless paths are named, leave out the slow tests, and use several processes, since many tests wait for peers."""
+    """Unless paths are named, leave out the slow tests, and use several processes."""
     if config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
         return
     config.option.markexpr = config.option.markexpr or "not slow"
     is_worker = hasattr(config, "workerinput")
     if not is_worker and config.pluginmanager.hasplugin("xdist") and config.option.numprocesses is None:
-        config.option.numprocesses = 0 if config.option.usepdb else 2 * _core_count()
+        # Most slow tests wait for peers, but few quick ones do.
+        worker_count = _core_count() + 1 if _is_quick_run(config) else 2 * _core_count()
+        config.option.numprocesses = 0 if config.option.usepdb else worker_count
         # The tests of a file share its clusters.
         config.option.dist = "loadfile"
         # xdist would begin with the files that have the most tests, and end with those that have a few long ones.
         config.option.loadscopereorder = False
+
+
+def _is_quick_run(config: pytest.Config) -> bool:
+    return config.option.markexpr == "not slow"
+
+
+def _is_in_slow_folder(path: Path) -> bool:
+    return path.is_relative_to(_TESTS) and path.relative_to(_TESTS).parts[0] in _SLOW_FOLDERS
 
 
 def _core_count() -> int:
@@ -82,7 +100,9 @@ def _core_count() -> int:
 def pytest_configure(config: pytest.Config) -> None:
     # A crash, such as an abort in libzmq, must end the run. xdist would replace the worker and go on.
     config.option.maxworkerrestart = "0"
-    # The tests start hundreds of processes, and each would compile the same modules again.
+    if config.option.rerun:
+        config.pluginmanager.register(Reruns(config.option.rerun.absolute()))
+    # Each worker, and each of hundreds of child processes, would compile the same modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if COMPILED not in BUILDS:
         # Child processes would warn about the pure-Python fallback, and many tests expect an empty stderr.
@@ -95,6 +115,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_report_header(config: pytest.Config) -> str:
     return f"zmqraft: {build_name()}; seed: {config.getoption('--seed')}"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the files that have no quick test, if only those run."""
+    if _is_quick_run(config) and collection_path.suffix == ".py" and _is_in_slow_folder(collection_path):
+        return "mark.quick" not in collection_path.read_text(encoding="utf-8") or None
+    return None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if _is_in_slow_folder(item.path) and not item.get_closest_marker("quick"):
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -120,16 +152,16 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    """Apply ``slow_except``: mark all cases of a test as slow, except those whose ids it names."""
+    """Apply ``quick(ID, ...)``: mark all cases of a test as slow, except those whose ids it names."""
     cases = yield
     if not isinstance(cases, list) or not cases:
         return cases
-    marker = cases[0].get_closest_marker("slow_except")
-    if marker is None:
+    marker = cases[0].get_closest_marker("quick")
+    if marker is None or not marker.args:
         return cases
     unknown_ids = set(marker.args) - {case.callspec.id for case in cases}
     if unknown_ids:
-        raise ValueError(f"slow_except names ids that {cases[0].originalname} does not have: {sorted(unknown_ids)}")
+        raise ValueError(f"quick() names ids that {cases[0].originalname} does not have: {sorted(unknown_ids)}")
     for case in cases:
         if case.callspec.id not in marker.args:
             case.add_marker(pytest.mark.slow)
@@ -138,8 +170,10 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run the slowest tests first. Deselect those of the compiled modules if they are not built."""
-    ranks = {Path(__file__).parent / name: rank for rank, name in enumerate(_SLOWEST)}
-    items.sort(key=lambda item: ranks.get(item.path, len(ranks)))
+    ranks = {_TESTS / name: rank for rank, name in enumerate(_SLOWEST)}
+    # The chaos runs come last, because they need the machine for themselves.
+    ranks[_TESTS / "chaos/test_chaos.py"] = len(_SLOWEST) + 1
+    items.sort(key=lambda item: ranks.get(item.path, len(_SLOWEST)))
     if COMPILED in BUILDS:
         return
     missing = [item for item in items if _build_of(item) == COMPILED]

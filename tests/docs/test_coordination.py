@@ -20,6 +20,8 @@ from support.command import WAIT_TIMEOUT_S
 from support.embedded import EmbeddedCluster
 from zmqraft import KeyValue, LeaseLostError, Replicated, Table, command
 
+pytestmark = pytest.mark.quick
+
 PAGE = (Path(__file__).parents[2] / "docs/coordination.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```(?:python|sql)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 

@@ -15,6 +15,8 @@ from zmqraft.config.settings import DataSettings, Settings
 from zmqraft.config.validation import camel_case
 from zmqraft.protocol import FramesProtocol, Protocols
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT / directory).glob("*.md"))]
 #: Base directories for the paths in a page.

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from support.command import replace_ports
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.testing import LocalCluster
@@ -38,7 +36,6 @@ def test_embedded_peer(tmp_path: Path) -> None:
         assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left b'library'", "Ada is in b'garden'"]
 
 
-@pytest.mark.slow
 def test_follow_log(tmp_path: Path) -> None:
     with LocalCluster(None, settings={"secret": "name of the cluster"}) as cluster:
         lines = run("follow_the_log.py", ports_of(cluster), tmp_path)
@@ -47,14 +44,12 @@ def test_follow_log(tmp_path: Path) -> None:
     assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
 
 
-@pytest.mark.slow
 def test_lock(tmp_path: Path) -> None:
     ports: dict[int, int] = {}
     tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
     assert tokens[0][0] == tokens[0][1] < tokens[1][0] == tokens[1][1]
 
 
-@pytest.mark.slow
 def test_log_import_resumes(tmp_path: Path) -> None:
     with LocalCluster(None, settings={"secret": "votes"}) as cluster:
         client = cluster.client()

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 TESTS = Path(__file__).parent.parent
 TEXT = (TESTS / "faults.md").read_text(encoding="utf-8")
 NAMED = sorted(set(re.findall(r"`(?:tests/)?([a-z_/]+/test_\w+\.py(?:::\w+)*)`", TEXT)))

@@ -22,6 +22,8 @@ from zmqraft.client.io.base import LogClientBase
 from zmqraft.common import StateMachineWriter
 from zmqraft.errors import OutOfOrderError
 
+pytestmark = pytest.mark.quick
+
 TABLES = read_tables()
 SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in Path(zmqraft.__file__).parent.rglob("*.py"))
 

@@ -30,14 +30,12 @@ def test_own_tests_pass(ledger: Path, tmp_path: Path) -> None:
     assert "4 passed" in run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
 
 
-@pytest.mark.slow
 def test_types(ledger: Path) -> None:
     # An editable install is invisible to mypy.
     arguments = ["--strict", "--follow-imports", "silent", "--cache-dir", "/dev/null", "."]
     run_checked(sys.executable, "-m", "mypy", *arguments, cwd=ledger, env={"MYPYPATH": str(ROOT)})
 
 
-@pytest.mark.slow
 def test_guide(ledger: Path) -> None:
     page = replace_ports((ROOT / "docs/ledger.md").read_text(encoding="utf-8"))
     page = re.sub(r"\b(zmqraft|uvicorn) (?=init|alarm|--factory)", rf"{sys.executable} -m \1 ", page)

@@ -48,13 +48,11 @@ def test_quick_start_matches_counter_example() -> None:
     assert (re.sub(r"^#.*\n|  #.*", "", example), "") == QUICK_START
 
 
-@pytest.mark.slow_except("0", "1")
 @pytest.mark.parametrize("number", range(len(PROGRAMS)))
 def test_code_block(number: int, tmp_path: Path) -> None:
     check(*PROGRAMS[number], tmp_path)
 
 
-@pytest.mark.slow
 def test_web_application(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(WEB_APP[0], encoding="utf-8")
     check(*WEB_TESTS, tmp_path)

@@ -85,6 +85,7 @@ def count(process: Process, peer_id: str) -> int:
     return int(number)
 
 
+@pytest.mark.quick
 def test_readme_counter(pages: Pages) -> None:
     program, _ = blocks(pages.read("README.md"), "python")
     (pages.directory / "counter.py").write_text(program)
@@ -98,11 +99,13 @@ def test_readme_counter(pages: Pages) -> None:
     assert count(pages.start(f"{sys.executable} -W error counter.py a"), "a") > max(numbers)
 
 
+@pytest.mark.quick
 def test_readme_log_layer(pages: Pages) -> None:
     _, program = blocks(pages.read("README.md"), "python")
     assert pages.run(f"{sys.executable} -W error -", input=program) == "b'1'\nb'2'\nb'2'\n"
 
 
+@pytest.mark.quick
 def test_ci_runs_readme_test_command() -> None:
     *_, install, test = blocks((ROOT / "README.md").read_text(encoding="utf-8"), "sh")[-1].strip().split(" && ")
     script = (ROOT / ".ci/run").read_text(encoding="utf-8").replace(" --quiet", "")
@@ -110,7 +113,6 @@ def test_ci_runs_readme_test_command() -> None:
     assert f'\nif stage tests "tests"; then\n  {test} | tee' in script
 
 
-@pytest.mark.slow
 def test_operations_commands(pages: Pages) -> None:
     """Run every documented operator command."""
     operations = pages.read("docs/operations.md")
@@ -154,7 +156,6 @@ def test_operations_commands(pages: Pages) -> None:
     assert set(documented) == pages.commands
 
 
-@pytest.mark.slow
 def test_log_layer_guide(pages: Pages) -> None:
     """Run the programs of docs/log-layer.md."""
     for name in ("words.py", "words_client.py", "words_subscriber.py"):
@@ -199,7 +200,6 @@ def test_log_layer_guide(pages: Pages) -> None:
     wait_for_copy(teas=3)
 
 
-@pytest.mark.slow
 def test_state_machine_in_production(pages: Pages) -> None:
     """Run the sections "Production" and "Leader-only work" of docs/log-layer.md."""
     page = pages.read("docs/log-layer.md")
@@ -224,7 +224,6 @@ def test_state_machine_in_production(pages: Pages) -> None:
         wait_for(lambda: works_as_leader("c"), "the work of c")
 
 
-@pytest.mark.slow
 def test_zmq_raft_example(pages: Pages) -> None:
     """Run it with a single peer. `interop/test_classes.py` runs it alongside its Node.js counterpart."""
     (program,) = blocks(pages.read("docs/from-zmq-raft.md"), "python")
@@ -235,7 +234,6 @@ def test_zmq_raft_example(pages: Pages) -> None:
     assert pages.run(command, input="Bob\n") == "Ada 1\nBob 1\nAda 2\nBob 2\n"
 
 
-@pytest.mark.slow
 def test_kv_commands(pages: Pages) -> None:
     """Run the commands of docs/coordination.md."""
     (pages.directory / "cluster.yaml").write_text(blocks(pages.read("docs/operations.md"), "yaml")[0])

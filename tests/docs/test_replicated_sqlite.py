@@ -91,7 +91,6 @@ class InProcessDatabase(Database):
         return sqlite_peer.example.execute(self.writer, sql, parameters)
 
 
-@pytest.mark.slow
 def test_updates_are_deterministic() -> None:
     updates = [*SCHEMA, *REFUSED, statement("INSERT INTO users (name) VALUES (?) RETURNING id, x'ff'", "rollback")]
     queries = [statement("SELECT * FROM users"), statement("SELECT count(*) FROM events")]
@@ -103,7 +102,6 @@ def test_updates_are_deterministic() -> None:
     assert results[-3:] == [b'[[2, "ff"]]', b'[[1, "Ada"], [2, "rollback"]]', b"[[0]]"]
 
 
-@pytest.mark.slow
 def test_checksum_is_deterministic() -> None:
     check_state_machine(InProcessDatabase, [CHECKSUM, *SCHEMA, CHECKSUM])
 
@@ -230,7 +228,6 @@ def test_queries_change_nothing(database: Any, tmp_path: Path) -> None:
     assert database.query(statement("SELECT name, date('now') > '2000' FROM users")) == b'[["Ada", 1]]'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "sql",
     [
@@ -332,7 +329,6 @@ def contents(connection: sqlite3.Connection) -> list[str]:
     return [sql for sql in connection.iterdump() if not re.search("raft_progress|sqlite_stat|ANALYZE", sql)]
 
 
-@pytest.mark.slow
 def test_life_cycle(tmp_path: Path) -> None:
     """Operate the example with keys and default settings, by the commands in its docstring and in docs/security.md."""
     shutil.copy(sqlite_peer.example.__file__, tmp_path)
@@ -457,7 +453,6 @@ def wait_compacted(cluster: ProcessCluster) -> None:
         wait_for(lambda: all(peer.request_log_info().first_index > index for peer in peers), "a compaction")
 
 
-@pytest.mark.slow
 def test_survives_kills(tmp_path: Path) -> None:
     stop = threading.Event()
     # The rowid that was returned, the writer, and its sequence number.

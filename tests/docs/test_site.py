@@ -16,7 +16,6 @@ ROOT = Path(__file__).parents[2]
 pytest.importorskip("sphinx_copybutton", reason="the site needs the `docs` extra")
 
 
-@pytest.mark.slow
 def test_reference(tmp_path: Path) -> None:
     # Sphinx keeps its document trees until the end, so garbage collection would only waste time.
     sphinx = "import gc, runpy; gc.disable(); runpy.run_module('sphinx', run_name='__main__')"

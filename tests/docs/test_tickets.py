@@ -105,7 +105,6 @@ def service(tmp_path: Path) -> Iterator[Service]:
             yield service
 
 
-@pytest.mark.slow
 def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
     for _ in range(10):
         assert service.pay(service.hold("ada")[0]) == 200

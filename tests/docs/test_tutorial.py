@@ -77,7 +77,6 @@ def has_address(host: str) -> bool:
     return True
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not (shutil.which("curl") and has_address("127.0.0.3")), reason="needs curl and 127.0.0.3")
 def test_commands_print_what_is_shown(tmp_path: Path) -> None:
     ports: dict[int, int] = {}

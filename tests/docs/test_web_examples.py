@@ -16,8 +16,6 @@ from support.local_cluster import wait_for
 from support.process import program_text
 from support.web import DJANGO, EXAMPLES, Browser, django_site, documented_arguments, gunicorn, three_hosts
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
@@ -87,6 +85,7 @@ def test_recycled_workers_never_run_the_peer(cluster: ScriptCluster) -> None:
         assert json.loads((cluster.data(name) / "owner.json").read_bytes())["pid"] == cluster.running[name].pid
 
 
+@pytest.mark.quick
 def test_rate_limits(cluster: ScriptCluster) -> None:
     source = (EXAMPLES / "rate_limits.py").read_text(encoding="utf-8")
     (cluster.directory / "rate_limits.py").write_text(source.replace("5/minute", "5/day"), encoding="utf-8")

@@ -145,7 +145,6 @@ class FuzzedCluster(SimulatedCluster):
         return [self.trace.hexdigest(), *states]
 
 
-@pytest.mark.slow
 def test_loop_handles_damaged_messages_like_engine(
     seed: int, fuzz_seconds: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:

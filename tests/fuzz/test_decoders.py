@@ -78,9 +78,6 @@ def test_scalars(name: str, seed: int, fuzz_seconds: float | None) -> None:
     assert fuzz(seed, fuzz_seconds, draw, check)
 
 
-@pytest.mark.slow_except(
-    "APPEND_ENTRIES-request", "PACKED_APPEND-request", "REQUEST_UPDATE-request", "REQUEST_ENTRIES-response"
-)
 @pytest.mark.parametrize("direction", ["request", "response"])
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_messages(name: str, direction: str, seed: int, fuzz_seconds: float | None) -> None:

@@ -158,7 +158,6 @@ def test_inspection_tools(seed: int, fuzz_seconds: float | None) -> None:
     assert fuzz_some(seed, fuzz_seconds, draw, check, 100)
 
 
-@pytest.mark.slow
 def test_state_files(seed: int, fuzz_seconds: float | None) -> None:
     def draw(random: Random) -> bytes:
         return mutated(random, random.choice(STATES), STATES)

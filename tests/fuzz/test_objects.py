@@ -129,7 +129,6 @@ def test_caller_refuses_value_that_is_costly_to_decode(value: object, reason: st
         leader.invocation(shop.put, "key", value)
 
 
-@pytest.mark.slow
 def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) -> None:
     first = Leader(shop := Shop())
     session_id, manifest = first.request(OpenSession(), ADMIN)[1], first.services.manifest

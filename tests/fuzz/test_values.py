@@ -104,7 +104,6 @@ def outcome(codec: Codec, data: bytes) -> object:
     return again
 
 
-@pytest.mark.slow_except("same classes")
 @pytest.mark.parametrize("codecs", [CODECS, OTHER_CODECS], ids=["same classes", "other versions"])
 def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> None:
     def draw(random: Random) -> bytes:
@@ -202,7 +201,6 @@ def test_refuses_to_encode_huge_number(codec: Codec, value: object) -> None:
     ],
     ids=["items", "containers", "set", "dict"],
 )
-@pytest.mark.slow
 def test_encoder_and_decoder_have_same_limits(codec: Codec, tag: int, limit: int, item: Callable[[int], Any]) -> None:
     build: Any = {layout.LIST: list, layout.SET: set, layout.DICT: dict.fromkeys}[tag]
     items = [item(number) for number in range(limit + 1)]
@@ -304,7 +302,6 @@ def test_refuses_distinct_hashes_with_one_probe_sequence(codec: Codec) -> None:
         codec.encode(dict.fromkeys(keys))
 
 
-@pytest.mark.slow_except("171-300")
 @pytest.mark.parametrize(("tag", "count"), [(layout.DICT, 300), (layout.SET, 1500)])
 def test_builds_count_probes_alike(tag: int, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Registry, "check_keys", lambda *_: None)

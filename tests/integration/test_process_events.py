@@ -181,7 +181,6 @@ def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyte
     guest.call()
 
 
-@pytest.mark.slow
 @each(BLOCKING)
 def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.2)
@@ -311,7 +310,6 @@ def exit_output(urls: Urls, tmp_path_factory: pytest.TempPathFactory) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 @each(BLOCKING)
 def test_exit_without_close(exit_output: str, name: str) -> None:
     cause = "the peer is closed" if name in ("Peer", "Observer") else "the interpreter is shutting down"

@@ -1,4 +1,4 @@
-"""Install zmq-raft from npm for the tests in this directory, which run only with `pytest tests/interop`.
+"""Install zmq-raft from npm for the tests in this directory.
 
 The first run installs it into a directory in pytest's cache, or into the one that ZMQRAFT_INTEROP_MODULES names.
 """

@@ -9,7 +9,7 @@ import pytest
 
 from support.process import run_checked
 
-pytestmark = [pytest.mark.slow, pytest.mark.spin]
+pytestmark = pytest.mark.spin
 
 MODEL = Path(__file__).with_name("admission.pml")
 #: The model's header explains these bounds. Peer 0 is the first leader, and the lowest bit of each set.

@@ -98,7 +98,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[LaggingCluster]:
         process.close()
 
 
-@pytest.mark.slow_except("observer")
+@pytest.mark.quick("observer")
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: LaggingCluster, kind: str) -> None:
     cluster.set_link(2 * WRITE_RATE)
@@ -139,6 +139,7 @@ def test_dead_reader_releases_the_log(cluster: LaggingCluster) -> None:
     assert cluster.status["laggingReaders"] == {}
 
 
+@pytest.mark.slow
 def test_full_disk_releases_the_log(cluster: LaggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.set_link(WRITE_RATE)
     cluster.start_reader("follower")

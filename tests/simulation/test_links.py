@@ -55,7 +55,7 @@ class BlobCluster(SimulatedCluster):
         return [len(peer.running.counters.leaders) for peer in self.alive]
 
 
-@pytest.mark.slow_except("1-300000-0.001")
+@pytest.mark.quick("1-300000-0.001")
 @pytest.mark.parametrize(
     ("megabits", "size", "round_trip"),
     [(100, 7_000_000, 0.001), (20, 3_000_000, 0.001), (1, 300_000, 0.001), (100, 7_000_000, 0.15)],
@@ -71,7 +71,7 @@ def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round
     assert 2 * size < cluster.network.sent_sizes[leader.id] < 2.1 * size
 
 
-@pytest.mark.slow_except("wiped-snapshot")
+@pytest.mark.quick("wiped-snapshot")
 @pytest.mark.parametrize("compacts", [False, True], ids=["entry", "snapshot"])
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["restarted", "wiped"])
 def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
@@ -94,7 +94,7 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     assert size < cluster.network.sent_sizes[leader.id] < 1.1 * size
 
 
-@pytest.mark.slow_except("0.07-0")
+@pytest.mark.quick("0.07-0")
 @pytest.mark.parametrize(("round_trip", "seed"), [(0.07, 0), (0.15, 1), (0.4, 2)])
 def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: int) -> None:
     cluster = BlobCluster(seed=seed, round_trip=round_trip)

@@ -318,6 +318,7 @@ def test_liveness_check_excuses_watch_that_awaits_an_upgrade() -> None:
         assert not any(observer.process.is_alive for observer in observers)
 
 
+@pytest.mark.slow
 def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None:
     scenario = Scenario("observer")
     cluster, lag = scenario.cluster, ReplicaLag(scenario.app)

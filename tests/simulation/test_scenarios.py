@@ -44,7 +44,7 @@ class Scenario:
         return self.cluster.invariants.logs_are_equal(self.cluster.ids)
 
 
-@pytest.mark.slow_except("background-3")
+@pytest.mark.quick("background-3")
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("background", [False, True], ids=["inline", "background"])
 def test_acknowledged_updates_survive_cluster_power_cut(size: int, background: bool) -> None:
@@ -91,7 +91,7 @@ def test_failed_sync_stops_peer() -> None:
     scenario.cluster.run_until(scenario.all_applied)
 
 
-@pytest.mark.slow_except("0.3-123", "1.0-1")
+@pytest.mark.quick("0.3-123", "1.0-1")
 @pytest.mark.parametrize("slow", ["123", "12", "1"])
 @pytest.mark.parametrize("sync_s", [0.3, 1.0])
 def test_slow_disks_do_not_trigger_elections(slow: str, sync_s: float) -> None:
@@ -137,7 +137,7 @@ def test_full_disk_stops_only_affected_peer(who: str) -> None:
     scenario.cluster.run_until(scenario.all_applied)
 
 
-@pytest.mark.slow_except("0")
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_entries_in_new_file_survive_power_cut(seed: int) -> None:
     """The name of a new index file is durable before an entry in it is acknowledged.

@@ -65,7 +65,7 @@ def check(seed: int, workload: Workload) -> None:
     )
 
 
-@pytest.mark.slow_except("log")
+@pytest.mark.quick("log")
 @pytest.mark.parametrize("workload", [Workload(), OBJECTS], ids=["log", "objects"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
     """Run 4 new seeds. `.ci/run` runs hundreds."""
@@ -140,7 +140,7 @@ def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "loss" in result.message
 
 
-@pytest.mark.slow_except("7000002349")
+@pytest.mark.quick("7000002349")
 @pytest.mark.parametrize("run", [7000001082, 7000002349])
 def test_wiped_candidate_may_vote_again(run: int) -> None:
     """In these runs, it loses its disk before any other peer has reached its term."""

@@ -121,6 +121,7 @@ def test_leader_stays_until_another_member_can_apply(size: int) -> None:
     assert scenario.leader is survivor
 
 
+@pytest.mark.slow
 def test_equally_slow_members_keep_their_leader() -> None:
     scenario = Scenario()
     for peer in scenario.cluster.alive:

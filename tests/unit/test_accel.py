@@ -63,6 +63,7 @@ def test_falls_back_if_not_built(tmp_path: Path) -> None:
     assert done.stdout.startswith("False|zmqraft.protocol._frames|a compiled module could not be loaded: "), done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_warns_once_about_implicit_fallback(tmp_path: Path, is_explicit: bool) -> None:
     peers = "".join(START_PEER.format(name=f"p{port}", port=port) for port in free_ports(2))

@@ -88,7 +88,7 @@ def test_caplog_sees_other_threads_at_once(caplog: pytest.LogCaptureFixture) -> 
     assert seen == ["hello"]
 
 
-@pytest.mark.slow_except("exit")
+@pytest.mark.quick("exit")
 @pytest.mark.parametrize("ending", ["exit", "os._exit"])
 def test_slow_handler_gets_last_records(tmp_path: Path, ending: str) -> None:
     done = run_process(*PYTHON, program("slow_log_handler"), ending, free_url(), tmp_path, str(WAIT_TIMEOUT_S))

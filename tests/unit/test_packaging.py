@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 from markdown_it import MarkdownIt
 
@@ -21,6 +22,7 @@ def relative_targets(markdown: str) -> list[str]:
     return [target for target in targets if not target.startswith("https://")]
 
 
+@pytest.mark.slow
 def test_description_has_no_relative_links(tmp_path: Path) -> None:
     environment = os.environ | {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
     command = [sys.executable, "setup.py", "--quiet", "egg_info", "--egg-base", str(tmp_path)]

@@ -42,6 +42,7 @@ class WindowsPath(PureWindowsPath):
     """Stands in for the class of pathlib, which only Windows can instantiate."""
 
 
+@pytest.mark.slow
 def test_clients(tmp_path: Path) -> None:
     with LocalCluster(None, 1, settings=WITH_SECRET) as cluster:
         arguments = [str(program("both_clients")), cluster.leader().url]

@@ -22,7 +22,7 @@ from support.local_cluster import wait_for
 from support.missing import linux_only
 from zmqraft import __version__
 
-pytestmark = [pytest.mark.slow, linux_only("the benchmarks")]
+pytestmark = linux_only("the benchmarks")
 
 Bench = Callable[[str], tuple[int, str, str]]
 

@@ -6,14 +6,10 @@ import json
 import shutil
 from pathlib import Path
 
-import pytest
-
 from support.command import run_command
 from support.local_cluster import wait_for
 from support.process_cluster import ProcessCluster
 from zmqraft.protocol import new_request_id
-
-pytestmark = pytest.mark.slow
 
 
 def advice(cluster: ProcessCluster, problem: str) -> str:

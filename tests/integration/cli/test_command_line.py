@@ -48,7 +48,6 @@ def test_group_without_command_prints_help(group: list[str]) -> None:
     assert result.stdout + result.stderr == printed(*group, "--help")
 
 
-@pytest.mark.slow_except("status")
 @pytest.mark.parametrize("command", ["status", "member", "log", "data"])
 def test_command_does_not_import_server_runtime(command: str) -> None:
     imports = run_process(sys.executable, "-X", "importtime", "-m", "zmqraft", command, "--help").stderr

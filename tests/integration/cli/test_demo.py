@@ -42,6 +42,7 @@ def children(pid: int) -> list[int]:
     return [child.pid for child in psutil.Process(pid).children()]
 
 
+@pytest.mark.quick
 def test_replicates_user_file(tmp_path: Path, temporary: dict[str, str]) -> None:
     path = tmp_path / "input"
     path.write_bytes(b"\n\nsome\r\n\xff\n" * 100 + b"the end, without a newline")
@@ -85,7 +86,6 @@ def test_progress_bar_on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert b"b is the leader" in shown
 
 
-@pytest.mark.slow
 def test_interrupt_cleans_up(temporary: dict[str, str]) -> None:
     with Process(*ZMQRAFT, "demo", env=temporary) as process:
         assert process.readline().startswith(f"{describe_version()}: starting three peers in ")
@@ -129,7 +129,6 @@ def test_plain_progress_has_ten_steps(capsys: pytest.CaptureFixture[str]) -> Non
     assert lines[-1] == "95 of 95 lines are committed"
 
 
-@pytest.mark.slow
 def test_dashboard_counts_calls(tmp_path: Path, temporary: dict[str, str]) -> None:
     with Process(*ZMQRAFT, "demo", "--dashboard", env=temporary) as process:
         try:

@@ -6,8 +6,6 @@ import re
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
 from support.process import ZMQRAFT, program
@@ -51,7 +49,6 @@ def wait_until_settled(cluster: ProcessCluster) -> None:
     wait_for(lambda: problems(cluster) <= expected, "nothing but the alarm")
 
 
-@pytest.mark.slow
 def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         cluster.command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")

@@ -115,7 +115,6 @@ def test_follow_prints_new_entries(config: Path) -> None:
         assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
 
 
-@pytest.mark.slow_except("read")
 @pytest.mark.parametrize("command", ["append", "read", "read -f"])
 def test_broken_pipe_exits_quietly(config: Path, command: str) -> None:
     # This is more than fits into a pipe.
@@ -200,7 +199,6 @@ WITHOUT_STREAMS = [
 ]
 
 
-@pytest.mark.slow_except("log append -c {config} x >&-")
 @pytest.mark.parametrize(("line", "status", "message"), WITHOUT_STREAMS, ids=[case[0] for case in WITHOUT_STREAMS])
 def test_closed_or_full_stream(config: Path, line: str, status: int, message: str) -> None:
     if "/dev/full" in line and not os.path.exists("/dev/full"):

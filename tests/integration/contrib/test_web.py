@@ -45,6 +45,7 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     Connection("env").close()
 
 
+@pytest.mark.quick
 def test_values_keep_their_types(cache: RaftCache) -> None:
     for value in (None, True, 0, 1.0, b"", 2**64, 2**1023 - 1, 1 - 2**1023, 2**1023, -(2**5000)):
         cache.set("key", value)
@@ -168,13 +169,13 @@ def test_own_objects(location: str, totals: list[int], tmp_path: Path) -> None:
             connection.close()
 
 
-@pytest.mark.slow
 def test_fork(tmp_path: Path) -> None:
     """Parallel test processes each get their own memory. Workers share a directory, and outlive their parent."""
     result = run_program("forked_rate_limits", cwd=tmp_path)
     assert result.stdout.splitlines() == ["1 1", "1 2", "2 3"], result.stderr
 
 
+@pytest.mark.quick
 def test_readers_of_the_cluster_see_no_session_cookie(cache: RaftCache) -> None:
     session = SessionStore()
     session._cache = cache

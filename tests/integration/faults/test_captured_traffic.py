@@ -21,7 +21,6 @@ _PORTS = range(8047, 8051)
 _ALL_PROTOCOLS = 3
 
 
-@pytest.mark.slow_except("True")
 @pytest.mark.namespace
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_keys_encrypt_all_traffic(tmp_path: Path, has_keys: bool) -> None:

@@ -46,7 +46,6 @@ def seconds_to_exit(output: Path) -> float:
     return max(time for time, what in lines() if "exited with" in what) - failed
 
 
-@pytest.mark.slow
 @pytest.mark.strace
 @pytest.mark.timeout(600)
 def test_failed_sync_stops_peer_without_data_loss(tmp_path: Path) -> None:

@@ -71,7 +71,6 @@ def test_rejects_updates_before_disk_is_full(tmp_path: Path) -> None:
         cluster.check_logs(accepted[0], {})
 
 
-@pytest.mark.slow
 @pytest.mark.loop_file_system
 def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
     """A leader with a full disk transfers leadership, and the peer recovers once there is free space."""
@@ -93,7 +92,6 @@ def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
         cluster.check_logs(last, writer.acknowledged)
 
 
-@pytest.mark.slow
 def test_deleting_data_frees_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting a part is enough, also after a restart. The disk is simulated, so that this needs no root."""
     disk_size, urls, value = 160 << 20, {"a": free_url()}, bytes(100_000)

@@ -22,8 +22,6 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
 
-pytestmark = pytest.mark.slow
-
 DESCRIPTORS = 200
 #: Runs a command with a low limit of file descriptors.
 FEW_DESCRIPTORS = ("sh", "-c", f'ulimit -n {DESCRIPTORS} && exec "$@"', "sh")

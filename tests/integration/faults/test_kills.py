@@ -21,7 +21,6 @@ ROUNDS = int(os.environ.get("ZMQRAFT_KILL_ROUNDS", "5"))
 WRITERS = 3
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_kills_at_random_times(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

@@ -5,12 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-import pytest
-
 from support.process_cluster import ProcessCluster, Writer, check_entries
 
 
-@pytest.mark.slow
 def test_majority_with_deleted_data_stops_acknowledging(tmp_path: Path) -> None:
     """One peer loses its log, and another one all data."""
     with ProcessCluster(tmp_path, 3) as cluster:

@@ -28,7 +28,6 @@ from zmqraft.server.engine.engine import Engine
 TIMEOUT_S = 20.0
 
 
-@pytest.mark.slow_except("paused")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
 def test_clients_fail_over_without_waiting_for_timeout(tmp_path: Path, number: signal.Signals) -> None:
     with ProcessCluster(tmp_path, 3) as cluster:
@@ -59,7 +58,6 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             assert [client.counters.searches, blocking.counters.searches, embedded.counters.searches] == before
 
 
-@pytest.mark.slow
 def test_connection_resets_cause_no_election(tmp_path: Path) -> None:
     with Links() as links, ProcessCluster(tmp_path, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
         cluster.insert_proxies(links)

@@ -18,7 +18,7 @@ from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.namespaces import PORT, Connection, NamespaceNetwork
 
-pytestmark = [pytest.mark.network, pytest.mark.slow]
+pytestmark = pytest.mark.network
 
 CLIENTS = ("observer", "client", "subscriber")
 NODES = (*"abc", *CLIENTS)

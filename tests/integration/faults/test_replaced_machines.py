@@ -9,8 +9,6 @@ import pytest
 
 from support.applications import KeyValueCluster
 
-pytestmark = pytest.mark.slow
-
 #: The timeout of a write that must not be acknowledged. On a slow machine, the check is only weaker.
 REFUSED_S = 2.0
 

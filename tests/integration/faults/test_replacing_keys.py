@@ -7,8 +7,6 @@ import time
 from concurrent.futures import Future, wait
 from pathlib import Path
 
-import pytest
-
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from support.process_cluster import SECRET, ProcessCluster
@@ -92,7 +90,6 @@ def rotate_peer_key(cluster: ProcessCluster, peer_id: str, admin: str) -> None:
     cluster.start(peer_id)
 
 
-@pytest.mark.slow
 def test_rotates_all_keys_under_load(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         for name, role in {"admin": "admin", "new-admin": "admin", "new-writer": "writer"}.items():
@@ -110,7 +107,6 @@ def test_rotates_all_keys_under_load(tmp_path: Path) -> None:
         cluster.stop()
 
 
-@pytest.mark.slow
 def test_address_changes(tmp_path: Path) -> None:
     """One peer moves, then all, then one moves back. Each starts at its new address before the cluster is updated."""
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:

@@ -13,6 +13,7 @@ from support.embedded import EmbeddedCluster, Item, Shop, TooManyError
 from zmqraft.asyncio import Client, Observer, Peer
 
 
+@pytest.mark.quick
 def test_calls(cluster: EmbeddedCluster) -> None:
     async def scenario() -> None:
         cluster.start(ids="bc", wait=False)

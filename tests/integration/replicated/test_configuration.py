@@ -123,7 +123,6 @@ def test_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mo
         Peer.from_config(config, [], id="a", www="http://127.0.0.1:8050")
 
 
-@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("has_app_dir", [False, True])
 def test_run_finds_module_and_applies_limits(tmp_path: Path, has_app_dir: bool) -> None:
     (tmp_path / "shop").mkdir()

@@ -62,7 +62,6 @@ def test_old_client_fails_only_its_call(cluster: EmbeddedCluster) -> None:
         assert peer.apply(shop.add) == total
 
 
-@pytest.mark.slow
 def test_endless_command_is_aborted_once(tmp_path: Path) -> None:
     """Its failure is committed, so that the next leader responds to a retry without running it."""
     code = program_text("fragments/endless_command")

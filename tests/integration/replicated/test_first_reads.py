@@ -83,7 +83,6 @@ def test_reads_and_callbacks_wait_for_catch_up(stopped: EmbeddedCluster) -> None
         assert revision.result() > 0
 
 
-@pytest.mark.slow_except("Peer0")
 @pytest.mark.parametrize("cls", [zmqraft.Peer, zmqraft.asyncio.Peer])
 def test_start_times_out_with_reason(cluster: EmbeddedCluster, cls: Any) -> None:
     async def start(node: str, timeout: float) -> None:

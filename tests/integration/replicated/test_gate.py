@@ -128,7 +128,6 @@ ACCESSES: dict[type, dict[str, Callable[[Access], Any]]] = {
 }
 
 
-@pytest.mark.slow_except("client-KeyValue-top-level", "observer-Amounts-nested", "standby worker-JobQueue-top-level")
 @pytest.mark.parametrize("is_nested", [False, True], ids=["top-level", "nested"])
 @pytest.mark.parametrize("cls", ACCESSES, ids=lambda cls: cls.__name__)
 @pytest.mark.parametrize("kind", ["client", "observer", "standby worker", "member"])

@@ -27,6 +27,7 @@ def url_of(directory: Path) -> str:
     return load_settings(directory / "zmqraft.json").url
 
 
+@pytest.mark.quick
 def test_workers_and_scripts_share_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def worker() -> None:
         async with zmqraft.asyncio.Peer.local(kv := KeyValue(), tmp_path) as peer:

@@ -260,7 +260,6 @@ def variants(value: Any) -> Iterator[Any]:
         yield from ([each, *value[1:]] for each in variants(value[0]))
 
 
-@pytest.mark.slow
 def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
     peer, (queue, _) = single.start(lambda: [JobQueue(), Shop()])
     peer.apply(queue.put, "job")
@@ -289,7 +288,6 @@ def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
 # --- a rolling upgrade --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_rolls_to_a_later_version_and_back_under_load(tmp_path: Path) -> None:
     current, wider = [formats.FORMAT, formats.FORMAT], [formats.FORMAT, NEWER]
     with KeyValueCluster(tmp_path) as cluster:

@@ -47,7 +47,6 @@ def test_client_works_after_fork(tmp_path: Path, kv: KeyValue) -> None:
     wait_for(lambda: kv.items().keys() == {"before", "child", "grandchild", "after"}, "all writes")
 
 
-@pytest.mark.slow_except("lock")
 @pytest.mark.parametrize("acquire", ["lock", "lease"])
 @pytest.mark.usefixtures("kv")
 def test_forked_child_does_not_hold_lease(tmp_path: Path, acquire: str) -> None:
@@ -55,20 +54,17 @@ def test_forked_child_does_not_hold_lease(tmp_path: Path, acquire: str) -> None:
     assert "the parent process" in run("forked_lease", tmp_path, acquire)[0]
 
 
-@pytest.mark.slow
 def test_asyncio_client_works_after_fork(tmp_path: Path, kv: KeyValue) -> None:
     run("forked_asyncio_client", tmp_path)
     wait_for(lambda: kv.items().keys() == {"before", "child", "after"}, "all writes")
 
 
-@pytest.mark.slow
 def test_forked_child_does_not_hold_monitor_port(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     write_config(tmp_path, [{"id": "a", "url": free_url(), "www": f"http://127.0.0.1:{port}"}])
     run("forked_monitor", tmp_path)
 
 
-@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("starts_after_fork", [False, True])
 def test_gunicorn_preload(tmp_path: Path, starts_after_fork: bool) -> None:
     port, www = free_ports(2)
@@ -88,7 +84,6 @@ def test_gunicorn_preload(tmp_path: Path, starts_after_fork: bool) -> None:
             assert "remove --preload, or start it in the post_fork hook" in (get(port) or "")
 
 
-@pytest.mark.slow_except("gevent")
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_green_threads_fail_at_once(tmp_path: Path, library: str) -> None:
     if importlib.util.find_spec(library) is None:

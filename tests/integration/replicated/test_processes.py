@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S
 from support.journal import Journal
@@ -37,7 +35,6 @@ def kill_each_peer(cluster: ScriptCluster, script: str) -> list[str]:
     return [line for name in "abc" for process in cluster.history[name] for line in process.output]
 
 
-@pytest.mark.slow
 def test_calls_survive_kill_of_any_peer(tmp_path: Path) -> None:
     """No call of the other peers fails, and each one takes effect once."""
     with ScriptCluster(tmp_path) as cluster:

@@ -11,7 +11,6 @@ from support.missing import linux_only
 from support.process import run_program, run_python
 
 
-@pytest.mark.slow_except("256-10000-8192")
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"), [(256, 1000, 1000), (256, 10_000, 8192), (9000, 10_000, 9000), (256, 256, 256)]
 )

@@ -34,7 +34,6 @@ REPLY_SIZE_MAX = 65536
 HUGE_FRAME_SIZE = 100 * 1024 * 1024
 
 
-@pytest.mark.slow_except("leader-0", "follower-0")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_engine_survives_hostile_requests(seed: int, role: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -58,7 +57,6 @@ def test_engine_survives_hostile_requests(seed: int, role: str, caplog: pytest.L
     cluster.commit(b"still here")
 
 
-@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_cluster_survives_hostile_replies(seed: int) -> None:
     """One of three peers sends garbage responses. The others keep working, and all three recover afterwards."""
@@ -84,7 +82,6 @@ def test_cluster_survives_hostile_replies(seed: int) -> None:
     assert sum(peer.running.dropped["malformed reply"] for peer in cluster.peers.values()) > 50
 
 
-@pytest.mark.slow
 def test_hostile_requests_do_not_leak_memory(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"tcp://127.0.0.1:{port}"
@@ -239,7 +236,6 @@ class HostilePeer(threading.Thread):
                     self.response_count += 1
 
 
-@pytest.mark.slow
 def test_cluster_survives_hostile_peer(tmp_path: Path) -> None:
     ports = free_ports(3)
     peers = [[str(number), f"tcp://127.0.0.1:{port}"] for number, port in enumerate(ports, 1)]

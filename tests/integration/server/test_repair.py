@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
 from support.logs import batch_of, make_entry
@@ -18,8 +16,6 @@ from zmqraft.api import SnapshotContext
 from zmqraft.protocol import LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence
 from zmqraft.storage.request_index import RequestIndex
-
-pytestmark = pytest.mark.slow
 
 
 def corrupt(cluster: ProcessCluster, peer_id: str, *indexes: int) -> Path:

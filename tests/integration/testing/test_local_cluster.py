@@ -74,6 +74,7 @@ class Rejecting(Total):
         raise CommandError(f"rejected by {id(self)}")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("machine", [Total, AsyncTotal])
 def test_crash_and_restart(machine: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "zmqraft")
@@ -92,7 +93,6 @@ def test_crash_and_restart(machine: Any, caplog: pytest.LogCaptureFixture) -> No
     assert not cluster.config.parent.exists()
 
 
-@pytest.mark.slow
 def test_leaves_no_thread(tmp_path: Path) -> None:
     """Only pyzmq's process-wide garbage collector stays. Another process shows that no earlier test hides a thread."""
     done = run_python(
@@ -235,13 +235,18 @@ def test_waits_for_a_backlog_of_short_calls() -> None:
     assert cluster.machines["a"].total == 80
 
 
+@pytest.mark.quick
 def test_names_the_first_different_result() -> None:
     def factory(settings: Settings) -> Total:
         return Rejecting() if settings.id == "c" else Total()
 
-    message = r"diverged: for entry \d+, a returned b'1', but c returned CommandError\('rejected"
-    with pytest.raises(AssertionError, match=message), LocalCluster(factory) as cluster:
-        cluster.peers["a"].apply(b"1")
+    def diverge() -> None:
+        with LocalCluster(factory) as cluster:
+            cluster.peers["a"].apply(b"1")
+            wait_for(lambda: cluster.leader().status().result().get("diverged"), "the alarm")
+
+    with pytest.raises(AssertionError, match=r"for entry \d+, a returned b'1', but c returned CommandError\('rejected"):
+        diverge()
 
 
 def test_compares_a_replay_with_the_old_code() -> None:

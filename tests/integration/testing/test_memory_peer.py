@@ -17,6 +17,8 @@ from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, Table
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
+pytestmark = pytest.mark.quick
+
 
 class Office(Replicated):
     def __init__(self) -> None:

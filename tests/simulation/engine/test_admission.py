@@ -492,6 +492,7 @@ class TestGrowth:
         cluster.run(20.0)
         assert cluster.leader().members == "123"
 
+    @pytest.mark.slow
     def test_removed_peer_is_not_promoted_again(self) -> None:
         """The removal must survive compaction of all logs and replacement of all disks."""
         cluster, (*members, removed) = running(4)

@@ -146,6 +146,7 @@ def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> N
     assert (is_leader, leader_id) == (False, new.id)
 
 
+@pytest.mark.slow
 def test_removed_peer_does_not_disrupt_leader() -> None:
     """The removed peer still has the old configuration, so it keeps requesting votes (tests/faults.md, row 35)."""
     cluster = with_learners(4)
@@ -618,7 +619,7 @@ class TestRejoining:
     peer would count its vote as the old member's, and could win without entries that were committed since.
     """
 
-    @pytest.mark.slow_except("3")
+    @pytest.mark.quick("3")
     @pytest.mark.parametrize("seed", range(6))
     def test_random_removals_and_partitions(self, seed: int) -> None:
         """Repeatedly remove and add peers under random partitions."""

@@ -47,6 +47,7 @@ def test_append_size_limit_for_zmq_raft() -> None:
     assert max(map(len, carried)) > 50
 
 
+@pytest.mark.slow
 def test_zmqraft_follower_gets_large_appends() -> None:
     cluster, (leader, *_) = started()
     for _ in range(3):
@@ -101,6 +102,7 @@ def test_packed_append_is_retried_unpacked() -> None:
     check_logs_are_equal(cluster)
 
 
+@pytest.mark.slow
 def test_capabilities_requests_back_off() -> None:
     cluster, (leader, _) = started(2, zmq_raft=True)
     cluster.run(300.0)

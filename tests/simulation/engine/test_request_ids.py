@@ -39,7 +39,7 @@ def run_with_load(cluster: VirtualCluster, seconds: float = 2.0) -> None:
         cluster.run(0.1)
 
 
-@pytest.mark.slow_except("2.0-32400.0", "2.0--32400.0")
+@pytest.mark.quick("2.0-32400.0", "2.0--32400.0")
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR, 10**8])
 @pytest.mark.parametrize("duration", [2.0, 15.0])
 def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float) -> None:

@@ -55,7 +55,7 @@ def entries_of(items: list[EntriesItem]) -> list[Fingerprint]:
     return [entry for item in items if isinstance(item, EntryBatch) for entry in fingerprints(item)]
 
 
-@pytest.mark.slow_except("0")
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("number", RUNS)
 def test_updates_commit_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"updates {seed} {number}")
@@ -91,6 +91,7 @@ def test_updates_commit_exactly_once(number: int, seed: int) -> None:
     assert cluster.session.next_time() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", RUNS)
 def test_stream_delivers_entries_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"stream {seed} {number}")
@@ -146,7 +147,7 @@ class _Consumer:
             self.taken += 1
 
 
-@pytest.mark.slow_except("1")
+@pytest.mark.quick("1")
 @pytest.mark.parametrize("number", RUNS)
 def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> None:
     rng = random.Random(f"subscriber {seed} {number}")
@@ -181,6 +182,7 @@ def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> Non
     assert entries_of(consumer.items) == cluster.invariants.committed[last_index:]
 
 
+@pytest.mark.slow
 def test_median_failover_is_below_300_ms(seed: int) -> None:
     """This includes both the election and the client's leader discovery."""
     cluster = ClusterWithClient(seed)

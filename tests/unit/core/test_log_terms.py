@@ -41,7 +41,7 @@ class Model:
         return terms
 
 
-@pytest.mark.slow_except("0", "1", "2", "3")
+@pytest.mark.quick("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(40))
 def test_matches_list_model(seed: int) -> None:
     random = Random(seed)

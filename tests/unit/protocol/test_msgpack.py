@@ -36,6 +36,7 @@ def nested(depth: int) -> Any:
     return value
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_round_trip(value: Any) -> None:
     assert unpack(pack(value)) == msgpack.unpackb(pack(value)) == value

@@ -280,6 +280,7 @@ def test_paged_contents_end_at_one_revision(cluster: WatchedLog) -> None:
     assert cluster.now == 0, "no page waits for a long poll"
 
 
+@pytest.mark.quick("0", "1", "2", "3")
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("run", range(40))
 def test_is_gapless_or_fails(seed: int, run: int, monkeypatch: pytest.MonkeyPatch) -> None:

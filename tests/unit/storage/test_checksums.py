@@ -102,7 +102,7 @@ HOSTILE: list[Any] = [
 ]
 
 
-@pytest.mark.slow_except("0-compiled")
+@pytest.mark.quick("0-compiled")
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize("seed", range(4))
 def test_compiled_matches_fallback(build: str, seed: int) -> None:

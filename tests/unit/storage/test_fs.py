@@ -174,6 +174,7 @@ def is_free(directory: Path) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_cannot_open_log_of_running_peer(tmp_path: Path) -> None:
     """Opening it would destroy entries, because a log that is being written looks torn."""
     code = f"from zmqraft.server import FileLog; FileLog.open({str(tmp_path / 'log')!r}, {str(tmp_path / 'snap')!r})"

@@ -35,7 +35,7 @@ TTL_S = 1000
 NOW = 1_700_000_000
 
 
-@pytest.mark.slow_except("pure-0-20", "compiled-0-None", "compiled-0-20")
+@pytest.mark.quick("pure-0-20", "compiled-0-None", "compiled-0-20")
 @pytest.mark.parametrize("count_max", [None, 20])
 @pytest.mark.parametrize("seed", range(8))
 def test_matches_dict_above_watermark(impl: Implementation, seed: int, count_max: int | None) -> None:

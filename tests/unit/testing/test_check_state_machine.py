@@ -85,7 +85,7 @@ class WithoutSnapshots(Basket):
     restore = StateMachineBase.restore
 
 
-@pytest.mark.slow_except("Stored", "<lambda>")
+@pytest.mark.quick("Stored", "<lambda>")
 @pytest.mark.parametrize("factory", [Stored, AsyncBasket, lambda: WithoutSnapshots()])
 def test_returns_the_results(factory: Any) -> None:
     results = check_state_machine(factory, iter(UPDATES), queries=[b""])
@@ -232,13 +232,14 @@ def test_names_the_defect(machine: Any) -> None:
         check_state_machine(factory, UPDATES, queries=[b""])
 
 
-@pytest.mark.slow_except("SetOrder")
+@pytest.mark.quick("SetOrder")
 @pytest.mark.parametrize("machine", [Clock, SetOrder])
 def test_finds_what_is_constant_within_a_process(machine: Any) -> None:
     with pytest.raises(AssertionError, match=r"^in another process: updates\[0\] \(b'tea'\) gave .* order of a set"):
         check_state_machine(machine, UPDATES)
 
 
+@pytest.mark.slow
 def test_warns_if_another_process_cannot_import_the_factory(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = type("Generated", (Basket,), {"__module__": __name__})
     monkeypatch.setitem(globals(), "Generated", machine)

@@ -54,6 +54,7 @@ def empty_executions(peer: Peer, name: str) -> int:
 # --- waiting ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_every_kind_of_caller_waits_through_a_leader_change(cluster: EmbeddedCluster) -> None:
     peer, inbox = cluster.start(Inbox)
     cluster.elect("a")
@@ -77,7 +78,6 @@ def test_wait_ends_with_the_error_of_the_command_or_with_the_peer() -> None:
     assert isinstance(call.exception(), ClosedError)
 
 
-@pytest.mark.slow
 def test_idle_waiters_write_nothing(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Afterward, each gets one item, unless it was cancelled."""
     monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
@@ -168,7 +168,6 @@ def test_job_of_a_cancelled_task_goes_to_another() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_no_job_is_lost_when_leaders_and_workers_are_killed(tmp_path: Path) -> None:
     with KeyValueCluster(tmp_path) as cluster, Client(cluster.urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
 

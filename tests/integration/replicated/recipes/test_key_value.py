@@ -22,6 +22,7 @@ def take(watch: Watch[Any, Any], count: int) -> list[tuple[Any, Any]]:
     return [(change.key, change.value) for change in itertools.islice(watch, count)]
 
 
+@pytest.mark.quick
 def test_every_caller_sees_put_followed_by_delete(tmp_path: Path) -> None:
     with EmbeddedCluster(tmp_path, has_keys=True) as cluster:
         peer, kv = cluster.start(KeyValue)

@@ -91,7 +91,7 @@ def test_same_code_migrates_nothing() -> None:
     assert not Leader(app(seats=Table({1: 2})), stored(seats=Table({1: 2}))).proposals
 
 
-@pytest.mark.slow_except("list", "empty")
+@pytest.mark.quick("list", "empty")
 @pytest.mark.parametrize(
     ("plain", "cls"),
     [({-key: [key] for key in range(1100)}, Table), ([*range(1100)], Queue), (deque([1]), Queue), ({}, Table)],
@@ -563,7 +563,7 @@ def test_nested_object_has_no_version(inner: Callable[[], Any]) -> None:
         catalog_of(app(2, inner=inner()))
 
 
-@pytest.mark.slow_except("nothing-False", "seat-False", "seat-True")
+@pytest.mark.quick("nothing-False", "seat-False", "seat-True")
 @pytest.mark.parametrize("is_implied", [False, True])
 @pytest.mark.parametrize("forgotten", ["nothing", "seat", "jobs", "prices", "timer", "total"])
 def test_upgrade_fails_if_it_forgets_a_rename(forgotten: str, is_implied: bool) -> None:

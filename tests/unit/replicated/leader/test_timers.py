@@ -137,7 +137,7 @@ def test_timer_asks_for_a_handover_to_the_member_that_has_its_command() -> None:
 # --- waiting timers ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_except("Base", "Unfit")
+@pytest.mark.quick("Base", "Unfit")
 @pytest.mark.parametrize("code", [Base, RenamedParameter, NewParameter, Unfit, App])
 def test_timer_waits_for_code_that_can_run_it(code: type[Base]) -> None:
     # `App` has the command, but lacks the class of its argument.
@@ -278,7 +278,7 @@ def entries_until(leader: Leader, seconds: float, space: str, length: int) -> li
     return leader.proposals[: lengths.index(length) + 1]
 
 
-@pytest.mark.slow_except("1")
+@pytest.mark.quick("1")
 @pytest.mark.parametrize("lease_count", [1, 1000])
 def test_ended_leases_delay_no_lock_or_timer(lease_count: int) -> None:
     leader = Leader(kv := KeyValue())
@@ -331,6 +331,7 @@ def test_backlog_of_one_object_does_not_delay_another() -> None:
     assert busy.events == [*range(1000)]
 
 
+@pytest.mark.slow
 def test_retries_do_not_delay_a_timer_of_the_same_object() -> None:
     leader = Leader(app := App())
     leader.apply(app.plan, "fail", 0, [*range(1000)])
@@ -359,6 +360,7 @@ def test_command_keeps_its_order_after_a_few_failures_or_a_success(failures: int
     assert app.events[-6:] == [*range(6)]
 
 
+@pytest.mark.slow
 def test_command_that_mostly_fails_does_not_delay_a_later_timer() -> None:
     class Flaky(Base):
         @command

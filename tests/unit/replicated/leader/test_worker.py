@@ -146,6 +146,7 @@ while worker.abandoned_count:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="tests the workaround for CPython 3.11")
 def test_blocked_thread_does_not_freeze_a_traced_process() -> None:
     """Debuggers and coverage.py set a trace function. The interrupt must still arrive once the thread wakes up."""

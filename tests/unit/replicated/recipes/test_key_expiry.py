@@ -163,7 +163,7 @@ class Busy(Replicated):
         self.ticks_before_sweeps += bool(self.keys._items or self.jobs.counts()["delayed"])
 
 
-@pytest.mark.slow_except("True")
+@pytest.mark.quick("True")
 @pytest.mark.parametrize("was_disk_full", [False, True])
 def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers(was_disk_full: bool) -> None:
     leader = Leader(busy := Busy())

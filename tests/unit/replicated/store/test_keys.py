@@ -70,7 +70,7 @@ def test_round_trips_with_same_types(key: Any) -> None:
     assert lookup_key(key) == encode_key(key)
 
 
-@pytest.mark.slow_except("0", "1", "2")
+@pytest.mark.quick("0", "1", "2")
 @pytest.mark.parametrize("scalars", SCALARS, ids=range(len(SCALARS)))
 @given(data=st.data())
 def test_preserves_order(scalars: st.SearchStrategy[Any], data: st.DataObject) -> None:

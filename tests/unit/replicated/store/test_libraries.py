@@ -112,7 +112,7 @@ def outcome(function: Callable[[Any], object], value: Any) -> object:
         return type(error)
 
 
-@pytest.mark.slow_except("list1", "dict1", "set1", "deque1", "Box", "Model0", "Parcel")
+@pytest.mark.quick("list1", "dict1", "set1", "deque1", "Box", "Model0", "Parcel")
 @pytest.mark.parametrize(
     "value", [*examples(), [1, 2], {1, 2}, {"a": [Slotted(1)]}, Parcel(1)], ids=lambda each: type(each).__name__
 )

@@ -199,7 +199,7 @@ def test_new_instance_resets_unknown_field(kind: str) -> None:
     assert code.plain == code.table[1] == code.queue[0] == code.keys["key"] == rollback.New(user="bob", paid=False)
 
 
-@pytest.mark.slow_except("False-dataclass", "False-slots", "True-dataclass", "True-slots")
+@pytest.mark.quick("False-dataclass", "False-slots", "True-dataclass", "True-slots")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_leader_old", [False, True])
 def test_unknown_field_passes_through_old_caller_only_with_a_dict(kind: str, is_leader_old: bool) -> None:
@@ -218,7 +218,7 @@ def test_new_caller_gets_first_default_for_instance_that_old_leader_has_built(ki
     assert call(leader, edited, "run") == edited(user="ada", paid=False)
 
 
-@pytest.mark.slow_except("dataclass")
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_rename_across_two_deploys_is_not_noticed_and_reused_name_gets_old_values(kind: str) -> None:
     store = stored(make_class(kind, "Price", item=REQUIRED, dollars=0)(item="tea", dollars=12))
@@ -239,7 +239,7 @@ CONTAINERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 
 
-@pytest.mark.slow_except("optional-dataclass-model", "required-attrs-tuple", "required-slots-attrs slots")
+@pytest.mark.quick("optional-dataclass-model", "required-attrs-tuple", "required-slots-attrs slots")
 @pytest.mark.parametrize("outer", KINDS)
 @pytest.mark.parametrize("inner", KINDS)
 @pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
@@ -294,7 +294,7 @@ def upgraded(store: Store, cls: type, convert: Callable[[Any], Any]) -> tuple[An
     return code, leader.executor.failures.get("App", "")
 
 
-@pytest.mark.slow_except("optional-dataclass", "optional-model")
+@pytest.mark.quick("optional-dataclass", "optional-model")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
 def test_upgrade_never_gets_default_for_field_that_a_copy_has_lost(kind: str, default: Any) -> None:
@@ -322,7 +322,7 @@ def test_upgrade_gets_default_of_removed_field_for_instance_that_predates_it(kin
     assert seen == [{"dollars": 12}] * 5
 
 
-@pytest.mark.slow_except("dataclass-optional", "attrs-required")
+@pytest.mark.quick("dataclass-optional", "attrs-required")
 @pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_upgrade_reads_a_key_as_it_has_written_it(kind: str, default: Any) -> None:

@@ -236,7 +236,7 @@ def read_history(queues: Any, random: Random) -> Iterator[object]:
         wakes.clear()
 
 
-@pytest.mark.slow_except("apply_history-10-compiled", "command_history-100-compiled")
+@pytest.mark.quick("apply_history-10-compiled", "command_history-100-compiled")
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize(("history", "runs"), [(apply_history, 10), (command_history, 100), (read_history, 100)])
 def test_both_builds_agree(

@@ -294,7 +294,7 @@ def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None
     assert drained == [[messages[0][0], messages[1][0]], [b"\2"], [b"\3", b"\4", b"\5"], []]
 
 
-@pytest.mark.slow_except("compiled")
+@pytest.mark.quick("compiled")
 def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType, sockets: Sockets) -> None:
     """An unauthenticated message is truncated after five frames, an oversized one after the first."""
     head = [b"\1", b"mine", SECRET]

@@ -429,6 +429,7 @@ def test_truncation_survives_crash_at_every_step(seed: int, deferred_index: int)
         check(disk, progress)
 
 
+@pytest.mark.slow
 def test_io_error_at_every_step_loses_nothing() -> None:
     number = 0
     while True:

@@ -336,7 +336,7 @@ def test_trims_torn_zmq_raft_write(tmp_path: Path) -> None:
     assert_opens(tmp_path, entries(1, 8) + entries(9, 10, 2, b"their data"))
 
 
-@pytest.mark.slow_except("0")
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("draw", range(4))
 def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) -> None:
     """zmqraft and zmq-raft alternate, each closing the log before the other opens it."""

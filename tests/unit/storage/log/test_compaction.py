@@ -77,7 +77,7 @@ def test_size_between(logs: Logs) -> None:
         log.size_between(10, 30)
 
 
-@pytest.mark.slow_except("memory-0", "files-0")
+@pytest.mark.quick("memory-0", "files-0")
 @pytest.mark.parametrize("seed", range(10))
 def test_random_compactions(logs: Logs, seed: int) -> None:
     random = Random(seed)

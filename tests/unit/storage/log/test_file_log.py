@@ -432,6 +432,7 @@ def workload(log: FileLog) -> None:
     log.sync()
 
 
+@pytest.mark.slow
 def test_io_error_is_permanent() -> None:
     number = 0
     while True:

@@ -41,6 +41,7 @@ class TestSqliteLogWithSnapshots(LogStoreContract):
         return SqliteLogWithSnapshots(directory / "log.db")
 
 
+@pytest.mark.slow
 def test_contracts_need_no_pytest() -> None:
     result = run_process(*PYTHON, "-c", "import sys; sys.modules['pytest'] = None; import zmqraft.testing")
     assert (result.returncode, result.stderr) == (0, "")

@@ -15,7 +15,7 @@ from zmqraft.storage import FileLog, OsFileSystem
 from zmqraft.storage.log.tail_cache import TailCache
 
 
-@pytest.mark.slow_except("0", "1")
+@pytest.mark.quick("0", "1")
 @pytest.mark.parametrize("seed", range(20))
 def test_matches_model(seed: int) -> None:
     random = Random(seed)

@@ -394,7 +394,7 @@ def test_ignores_transient_findings() -> None:
     assert not found(verify("/data", fs=ConcurrentlyWrittenDisk(torn, intact)), Severity.BAD)
 
 
-@pytest.mark.slow_except("0", "1")
+@pytest.mark.quick("0", "1")
 @pytest.mark.parametrize("number", range(8))
 def test_crash_states_are_never_bad(number: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
     """After any power failure, a peer starts, and `verify` predicts with which entries."""

@@ -1,0 +1,58 @@
+"""The option ``--rerun`` of the test suite itself."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from support.process import pytest_command
+
+_CONFTEST = """
+import pathlib, sys
+sys.path.insert(0, {tests!r})
+from support.reruns import Reruns
+
+def pytest_addoption(parser):
+    parser.addoption("--seed", default=1)
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "slow")
+    config.pluginmanager.register(Reruns(pathlib.Path("flaky")))
+"""
+_TEST = """
+import os, pathlib, pytest
+
+@pytest.mark.slow
+def test_fails_once():
+    total = 1
+    if not pathlib.Path("has run").exists():
+        pathlib.Path("has run").touch()
+        {failure}
+"""
+
+
+@pytest.mark.parametrize(
+    ("folder", "failure", "passes"),
+    [
+        ("integration", "raise TimeoutError('the first time')", True),
+        ("integration", "assert total == 2", False),
+        ("integration", "print('replicas have diverged'); raise TimeoutError", False),
+        ("integration", "os._exit(1)", False),
+        ("integration", "os.remove('has run'); raise TimeoutError", False),
+        ("integration/faults", "raise TimeoutError", False),
+        ("simulation", "raise TimeoutError", False),
+    ],
+)
+def test_reruns_only_harmless_failures(tmp_path: Path, folder: str, failure: str, passes: bool) -> None:
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "conftest.py").write_text(_CONFTEST.format(tests=str(Path(__file__).parents[1])))
+    (tmp_path / "tests" / folder).mkdir(parents=True)
+    (tmp_path / "tests" / folder / "test_it.py").write_text(_TEST.format(failure=failure))
+    command = [*pytest_command(tmp_path), "-n1", "--max-worker-restart=0", "tests"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.returncode == (0 if passes else 1), result.stdout
+    listing = tmp_path / "flaky"
+    assert listing.exists() == passes
+    assert not passes or "TimeoutError: the first time" in listing.read_text()
