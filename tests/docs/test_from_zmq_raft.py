@@ -14,7 +14,7 @@ import pytest
 
 import zmqraft
 from support.command import printed
-from support.entries import batch_of, make_entry
+from support.logs import batch_of, make_entry
 from support.reference import is_public
 from support.zmq_raft_page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions

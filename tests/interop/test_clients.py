@@ -10,9 +10,9 @@ from typing import NamedTuple
 import pytest
 
 from support.command import run_command
-from support.entries import batch_of, make_entry
 from support.exclusive import Appender
 from support.local_cluster import cluster_settings, wait_for
+from support.logs import batch_of, compact_to, make_entry
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient
 from support.process import ZMQRAFT, program
@@ -206,9 +206,7 @@ def write_compacted_log(data: Path) -> list[LogEntry]:
         log.append(batch_of(*entries))
         log.sync()
         context = SnapshotContext(None, 0, log.packed_requests(SNAPSHOT_INDEX))
-        snapshot = log.begin_snapshot(SNAPSHOT_INDEX, context)([SNAPSHOT])
-        log.begin_compaction(snapshot)()
-        log.compact(snapshot)
+        compact_to(log, SNAPSHOT_INDEX, context, SNAPSHOT)
     return entries[SNAPSHOT_INDEX:]
 
 

@@ -6,7 +6,6 @@ import base64
 import contextlib
 import dataclasses
 import itertools
-import json
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,18 +16,17 @@ import msgpack
 import pytest
 
 from support.local_cluster import wait_for
+from support.logs import compact_to
 from support.node import NodeProcess
 from support.node_clients import entry_of
 from support.process_cluster import read_log
+from support.zmq_raft_files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id, request_id_to_base64
 from zmqraft.server import FileLog, RaftPersistence
 from zmqraft.storage.recovery.verification import Severity, verify
 
-COMPAT = Path(__file__).parents[1] / "compat" / "data"
-EXPECTED: dict[str, Any] = json.loads((COMPAT / "expected.json").read_text())
-DIRECTORIES = sorted(name for name, value in EXPECTED.items() if "entries" in value)
 CAPACITY = 8
 #: zmq-raft stores integers from 2^31 on as float64 in MessagePack.
 TERMS = [1, 2**31 - 1, 2**31, 2**31 + 5, 2**32 + 1, 2**45, 2**53 - 1]
@@ -94,9 +92,7 @@ class SharedLog:
                 self._install(index, term, content, compaction=True)
         else:
             with python_log(self.data) as log:
-                snapshot = log.begin_snapshot(index, SnapshotContext(None, 0, log.packed_requests(index)))([content])
-                log.begin_compaction(snapshot)()
-                log.compact(snapshot)
+                compact_to(log, index, SnapshotContext(None, 0, log.packed_requests(index)), content)
         self.snapshot = (index, term, content)
         self.entries = [entry for entry in self.entries if entry.index > index]
 
@@ -260,18 +256,8 @@ def test_overwrite_with_same_length(node: NodeProcess, tmp_path: Path) -> None:
 def test_both_read_recorded_directories(node: NodeProcess, tmp_path: Path, name: str) -> None:
     data = tmp_path / name
     shutil.copytree(COMPAT / name, data)
-    expected = EXPECTED[name]
-    snapshot = expected["snapshot"]
-    entries = [
-        LogEntry(
-            entry["index"],
-            entry["term"],
-            EntryType(entry["type"]),
-            bytes.fromhex(entry["request_id"]),
-            bytes.fromhex(entry["data"]),
-        )
-        for entry in expected["entries"]
-    ]
+    snapshot = EXPECTED[name]["snapshot"]
+    entries = recorded_entries(name)
     content = bytes.fromhex(snapshot.get("data", ""))
     check_both_read(node, data, entries, (snapshot["index"], snapshot["term"], content), ids=False)
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgpack
 
-from support.entries import random_entry
+from support.logs import random_entry
 from support.node import LONG, NodeProcess
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import ABSENT, FramesProtocol, Protocols

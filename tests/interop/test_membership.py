@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.local_cluster import wait_for
+from support.logs import compact_to
 from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
 from support.node import NodeProcess
 from support.process_cluster import SECRET
@@ -121,9 +122,7 @@ def compact(cluster: MixedCluster, peer_id: str, index: int) -> None:
     if cluster.kinds[peer_id] == PYTHON:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
             context = SnapshotContext(cluster.peers(["1", "2", "3"]), 0, log.packed_requests(index))
-            snapshot = log.begin_snapshot(index, context)([SNAPSHOT])
-            log.begin_compaction(snapshot)()
-            log.compact(snapshot)
+            compact_to(log, index, context, SNAPSHOT)
     else:
         content = base64.b64encode(SNAPSHOT).decode()
         with NodeProcess("data.js") as node:

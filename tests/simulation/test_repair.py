@@ -80,8 +80,12 @@ class Scenario:
         return leader, others
 
 
-def test_copy_needs_no_leader() -> None:
-    scenario = Scenario()
+@pytest.fixture
+def scenario() -> Scenario:
+    return Scenario()
+
+
+def test_copy_needs_no_leader(scenario: Scenario) -> None:
     cluster = scenario.cluster
     scenario.corrupt("1", 5)
     cluster.close("2")
@@ -90,8 +94,7 @@ def test_copy_needs_no_leader() -> None:
     scenario.update()
 
 
-def test_reconnects_after_reaching_the_wrong_peer() -> None:
-    scenario = Scenario()
+def test_reconnects_after_reaching_the_wrong_peer(scenario: Scenario) -> None:
     cluster = scenario.cluster
     scenario.corrupt("1", 5)
     cluster.network.misrouted.update({("1", "2"): "3", ("1", "3"): "2"})
@@ -102,8 +105,7 @@ def test_reconnects_after_reaching_the_wrong_peer() -> None:
     scenario.wait_for_equal_logs()
 
 
-def test_members_repair_each_other() -> None:
-    scenario = Scenario()
+def test_members_repair_each_other(scenario: Scenario) -> None:
     scenario.corrupt("1", 5)
     scenario.corrupt("2", 7)
     scenario.cluster.close("3")
@@ -112,8 +114,7 @@ def test_members_repair_each_other() -> None:
     scenario.update()
 
 
-def test_asks_listed_peers_that_have_replaced_the_members() -> None:
-    scenario = Scenario()
+def test_asks_listed_peers_that_have_replaced_the_members(scenario: Scenario) -> None:
     cluster = scenario.cluster
     scenario.corrupt("1", 5)
     cluster.add("4", "123")
@@ -126,8 +127,7 @@ def test_asks_listed_peers_that_have_replaced_the_members() -> None:
     cluster.run_until(lambda: cluster.peers["1"].engine)
 
 
-def test_snapshot_needs_no_leader() -> None:
-    scenario = Scenario()
+def test_snapshot_needs_no_leader(scenario: Scenario) -> None:
     cluster = scenario.cluster
     compacted = cluster.peers["2"]
     compacted.host.compactor.request(force=True, install=False)
@@ -143,8 +143,7 @@ def test_snapshot_needs_no_leader() -> None:
 
 @pytest.mark.parametrize("offset", [0, 8, 12], ids=["token", "version", "index"])
 @pytest.mark.parametrize("order", ["", "12", "21"], ids=["empty", "newer", "older"])
-def test_damaged_snapshot_needs_no_leader(order: str, offset: int) -> None:
-    scenario = Scenario()
+def test_damaged_snapshot_needs_no_leader(order: str, offset: int, scenario: Scenario) -> None:
     cluster = scenario.cluster
     for peer_id in order:
         scenario.compact(peer_id)
@@ -186,8 +185,7 @@ def test_interrupted_download_starts_over(monkeypatch: pytest.MonkeyPatch, event
     scenario.update()
 
 
-def test_waits_for_snapshot_that_reaches_the_log() -> None:
-    scenario = Scenario()
+def test_waits_for_snapshot_that_reaches_the_log(scenario: Scenario) -> None:
     cluster = scenario.cluster
     scenario.compact("2")
     scenario.update(70)
@@ -201,9 +199,8 @@ def test_waits_for_snapshot_that_reaches_the_log() -> None:
     scenario.update()
 
 
-def test_missing_copy_proves_nothing() -> None:
+def test_missing_copy_proves_nothing(scenario: Scenario) -> None:
     """The member that is down may have committed the entry together with the corrupt one."""
-    scenario = Scenario()
     cluster = scenario.cluster
     cluster.close("2")
     scenario.update(2)
@@ -219,9 +216,8 @@ def test_missing_copy_proves_nothing() -> None:
     assert cluster.peers["1"].log.last_index >= index
 
 
-def test_idle_leader_proves_that_entry_was_never_committed() -> None:
+def test_idle_leader_proves_that_entry_was_never_committed(scenario: Scenario) -> None:
     """Its log ends before the entry, so it has nothing to send."""
-    scenario = Scenario()
     leader, others = scenario.write_alone(3)
     scenario.corrupt(leader.id, leader.log.last_index)
     scenario.cluster.start()
@@ -229,8 +225,7 @@ def test_idle_leader_proves_that_entry_was_never_committed() -> None:
     assert scenario.cluster.peers[others[0]].log.last_index == leader.log.last_index
 
 
-def test_other_committed_entry_proves_that_entry_was_never_committed() -> None:
-    scenario = Scenario()
+def test_other_committed_entry_proves_that_entry_was_never_committed(scenario: Scenario) -> None:
     leader, others = scenario.write_alone(3)
     scenario.corrupt(leader.id, leader.log.last_index - 1)
     scenario.cluster.start(*others)

@@ -67,9 +67,13 @@ class Scenario:
         peer.call_at(peer.now() + seconds, step)
 
 
+@pytest.fixture
+def scenario() -> Scenario:
+    return Scenario()
+
+
 @pytest.mark.parametrize("healthy", [0, 1])
-def test_hung_leader_hands_over_to_member_that_has_caught_up(healthy: int) -> None:
-    scenario = Scenario()
+def test_hung_leader_hands_over_to_member_that_has_caught_up(healthy: int, scenario: Scenario) -> None:
     scenario.hang(scenario.first, scenario.followers[1 - healthy])
     scenario.update(seconds=7.0)
     scenario.cluster.run(20.0)
@@ -78,9 +82,8 @@ def test_hung_leader_hands_over_to_member_that_has_caught_up(healthy: int) -> No
     assert "is stalled" in scenario.leader.running.raft.leader_change_reason
 
 
-def test_leader_hands_over_during_long_replay() -> None:
+def test_leader_hands_over_during_long_replay(scenario: Scenario) -> None:
     """The state machine advances all the time, but an update would have to wait for all the earlier entries."""
-    scenario = Scenario()
     slow, other = scenario.followers
     scenario.slow_down(slow, 0.3)
     for _ in range(100):
@@ -94,8 +97,7 @@ def test_leader_hands_over_during_long_replay() -> None:
     assert slow.running.last_applied < 50
 
 
-def test_stalled_peer_wins_election_if_only_its_log_can() -> None:
-    scenario = Scenario()
+def test_stalled_peer_wins_election_if_only_its_log_can(scenario: Scenario) -> None:
     stalled, outdated = scenario.followers
     scenario.hang(stalled)
     scenario.cluster.kill(outdated.id)
@@ -122,8 +124,7 @@ def test_leader_stays_until_another_member_can_apply(size: int) -> None:
 
 
 @pytest.mark.slow
-def test_equally_slow_members_keep_their_leader() -> None:
-    scenario = Scenario()
+def test_equally_slow_members_keep_their_leader(scenario: Scenario) -> None:
     for peer in scenario.cluster.alive:
         scenario.slow_down(peer, 6.0)
     for _ in range(8):
@@ -131,8 +132,7 @@ def test_equally_slow_members_keep_their_leader() -> None:
     assert scenario.election_count == 0
 
 
-def test_new_leader_waits_for_the_notices_of_its_followers(monkeypatch: pytest.MonkeyPatch) -> None:
-    scenario = Scenario()
+def test_new_leader_waits_for_the_notices_of_its_followers(monkeypatch: pytest.MonkeyPatch, scenario: Scenario) -> None:
     scenario.hang(*scenario.cluster.alive)
     scenario.client.update()
     scenario.cluster.run(10.0)
@@ -145,8 +145,7 @@ def test_new_leader_waits_for_the_notices_of_its_followers(monkeypatch: pytest.M
     assert scenario.leader.running.raft.current_term == term
 
 
-def test_hung_leader_does_not_hand_over_to_member_that_is_frozen() -> None:
-    scenario = Scenario()
+def test_hung_leader_does_not_hand_over_to_member_that_is_frozen(scenario: Scenario) -> None:
     frozen, hung = scenario.followers
     frozen.paused_until = scenario.cluster.now + 60
     scenario.first.host.machine.busy_since = scenario.first.now()
@@ -157,8 +156,7 @@ def test_hung_leader_does_not_hand_over_to_member_that_is_frozen() -> None:
 
 
 @pytest.mark.parametrize("is_cause", [True, False])
-def test_fails_running_call_before_handover_if_it_is_the_cause(is_cause: bool) -> None:
-    scenario = Scenario()
+def test_fails_running_call_before_handover_if_it_is_the_cause(is_cause: bool, scenario: Scenario) -> None:
     leader = scenario.first
     machine = leader.host.machine
     roles = []
@@ -177,8 +175,7 @@ def test_fails_running_call_before_handover_if_it_is_the_cause(is_cause: bool) -
 
 @pytest.mark.parametrize("cause", ["shutdown", "disk"])
 @pytest.mark.parametrize("healthy", [0, 1])
-def test_other_transfers_prefer_member_that_has_caught_up(cause: str, healthy: int) -> None:
-    scenario = Scenario()
+def test_other_transfers_prefer_member_that_has_caught_up(cause: str, healthy: int, scenario: Scenario) -> None:
     scenario.hang(scenario.followers[1 - healthy])
     scenario.update()
     scenario.cluster.run(2.5)
@@ -191,8 +188,7 @@ def test_other_transfers_prefer_member_that_has_caught_up(cause: str, healthy: i
     assert scenario.election_count == 1
 
 
-def test_leadership_does_not_bounce_between_full_disk_and_stall() -> None:
-    scenario = Scenario()
+def test_leadership_does_not_bounce_between_full_disk_and_stall(scenario: Scenario) -> None:
     scenario.hang(*scenario.followers)
     scenario.update()
     scenario.cluster.run(2.5)

@@ -26,8 +26,6 @@ from zmqraft.testing.elections import STEADY_TIMEOUTS, start_elections
 SECRET = b"sekret"
 #: Settings for a `LocalCluster`, whose secret is otherwise random.
 WITH_SECRET = {"secret": SECRET.decode()}
-#: Election timeouts for child processes whose leader must not change.
-RELAXED_TIMEOUTS = {"election_timeout_min": 3.0, "election_timeout_max": 4.0}
 
 
 def wait_for(condition: Callable[[], object], what: str) -> None:

@@ -5,10 +5,19 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-from support.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
-from zmqraft.api import LogBase
+from zmqraft import constants
+from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.server.engine.peers.inbound import unpack_append
 from zmqraft.storage import FileLog, FileSystem
+from zmqraft.testing.contracts.entries import (
+    batch_of,
+    expire_request_ids,
+    make_entry,
+    random_entry,
+    read_all,
+    request_id_at,
+)
 
 __all__ = ["batch_of", "expire_request_ids", "make_entry", "random_entry", "read_all", "request_id_at"]
 
@@ -25,6 +34,21 @@ def fill(log: LogBase, count: int, term: int = 1) -> None:
     """Append ``count`` entries and sync them."""
     log.append(batch_of(*entries(log.last_index + 1, log.last_index + count, term)))
     log.sync()
+
+
+def compact_to(log: LogBase, index: int, context: SnapshotContext, *chunks: bytes) -> None:
+    """Replace the entries up to ``index`` with a snapshot of these chunks."""
+    snapshot = log.begin_snapshot(index, context)([*chunks])
+    log.begin_compaction(snapshot)()
+    log.compact(snapshot)
+
+
+def to_append_entries(frames: list[bytes]) -> list[bytes]:
+    """Convert a PackedAppend request to zmq-raft's one frame per entry. ``frames`` start with the message type."""
+    if frames[0] != constants.PACKED_APPEND:
+        return frames
+    head, entries = unpack_append(frames)
+    return head + entries.frames()
 
 
 def ranges(log: FileLog) -> list[tuple[int, int]]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from support.entries import to_append_entries
+from support.logs import to_append_entries
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
 

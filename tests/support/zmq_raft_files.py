@@ -5,20 +5,39 @@ zmq-raft does not update the checksums (docs/protocol.md, "Index files").
 
 from __future__ import annotations
 
+import json
 import shutil
 import struct
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from support.file_systems import ProbeFileSystem
 from support.logs import entries, make_entry, read_all
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError
-from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, IndexFile
 
 #: Where the offsets begin in an index file.
 TABLE = 24
+#: The files that zmq-raft has written.
+COMPAT = Path(__file__).parents[1] / "compat" / "data"
+EXPECTED: dict[str, Any] = json.loads((COMPAT / "expected.json").read_text())
+DIRECTORIES = sorted(name for name, value in EXPECTED.items() if "entries" in value)
+
+
+def recorded_entries(name: str) -> list[LogEntry]:
+    return [
+        LogEntry(
+            entry["index"],
+            entry["term"],
+            EntryType(entry["type"]),
+            bytes.fromhex(entry["request_id"]),
+            bytes.fromhex(entry["data"]),
+        )
+        for entry in EXPECTED[name]["entries"]
+    ]
 
 
 def open_log(path: Path, capacity: int = 8) -> FileLog:

@@ -12,7 +12,7 @@ import pytest
 
 from support.applications import KeyValueCluster
 from support.embedded import EmbeddedCluster
-from support.local_cluster import RELAXED_TIMEOUTS, RawClient
+from support.local_cluster import RawClient
 from support.process import program_text
 from support.process_cluster import SECRET
 from zmqraft import (
@@ -66,9 +66,9 @@ def test_endless_command_is_aborted_once(tmp_path: Path) -> None:
     """Its failure is committed, so that the next leader responds to a retry without running it."""
     code = program_text("fragments/endless_command")
     # The raw client does not follow the leader, and the next one would run the command again if it is not committed.
-    code += f"""
-import functools, zmqraft.replicated.peer as module
-module.Settings = functools.partial(module.Settings, **{RELAXED_TIMEOUTS})
+    code += """
+import functools, zmqraft.server.runtime.parts as parts
+parts.Settings = functools.partial(parts.Settings, election_timeout_min=3.0, election_timeout_max=4.0)
 """
 
     def aborts() -> list[str]:

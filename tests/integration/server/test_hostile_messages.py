@@ -12,7 +12,7 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from support.command import WAIT_TIMEOUT_S, free_ports, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
 from support.hostile import RawConnection, hostile_frame, hostile_messages
 from support.local_cluster import SECRET, WITH_SECRET, RawClient, admitted, cluster_settings, wait_for
 from support.process import resident_kib, running_peer
@@ -83,8 +83,7 @@ def test_cluster_survives_hostile_replies(seed: int) -> None:
 
 
 def test_hostile_requests_do_not_leak_memory(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
-    url = f"tcp://127.0.0.1:{port}"
+    url = free_url()
     config = write_config(tmp_path, [["1", url]], secret=SECRET.decode())
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(running_peer(config, "1"))
@@ -111,8 +110,7 @@ def test_hostile_requests_do_not_leak_memory(tmp_path: Path) -> None:
 
 def test_rejects_oversized_frame(tmp_path: Path) -> None:
     """The server drops the connection without allocating memory for the frame of 100 MB."""
-    (port,) = free_ports(1)
-    url = f"tcp://127.0.0.1:{port}"
+    url = free_url()
     config = write_config(tmp_path, [["1", url]], secret=SECRET.decode())
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(running_peer(config, "1"))

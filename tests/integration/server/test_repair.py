@@ -10,7 +10,7 @@ from typing import Any
 
 from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
-from support.logs import batch_of, make_entry
+from support.logs import batch_of, compact_to, make_entry
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.api import SnapshotContext
 from zmqraft.protocol import LogEntry
@@ -137,9 +137,7 @@ def test_falls_back_to_snapshot(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3, 200) as (cluster, expected):
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:
-                snapshot = log.begin_snapshot(120, context_at(cluster, log, 120))([b"state", b" at 120"])
-                log.begin_compaction(snapshot)()
-                log.compact(snapshot)
+                compact_to(log, 120, context_at(cluster, log, 120), b"state", b" at 120")
         corrupt(cluster, "1", 5, 70, 71, 150)
         cluster.start("2", "3", "1")
         assert cluster.running["1"].has_logged("replaced the entries with the snapshot of ")
@@ -167,9 +165,7 @@ def test_snapshot_beyond_log_includes_configuration(tmp_path: Path) -> None:
         cluster.stop()
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:
-                snapshot = log.begin_snapshot(last, context_at(cluster, log, last))([b"state"])
-                log.begin_compaction(snapshot)()
-                log.compact(snapshot)
+                compact_to(log, last, context_at(cluster, log, last), b"state")
         corrupt(cluster, "1", 5)
         cluster.start("2", "3", "1")
         cluster.stop()

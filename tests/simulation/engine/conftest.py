@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import VirtualCluster, started, sync_in_background
+from support.virtual_cluster import Peer, VirtualCluster, started, sync_in_background
 
 _BOTH_SYNC_MODES = ("test_extension_messages", "test_updates")
 
@@ -28,3 +28,8 @@ def cluster() -> VirtualCluster:
     cluster, _ = started()
     cluster.run(0.1)
     return cluster
+
+
+@pytest.fixture
+def leader(cluster: VirtualCluster) -> Peer:
+    return cluster.leader()

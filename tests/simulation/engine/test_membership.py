@@ -46,6 +46,11 @@ def check_same(cluster: VirtualCluster, ids: str) -> None:
     assert [peer.failure for peer in cluster.peers.values()] == [None] * len(cluster.peers)
 
 
+@pytest.fixture
+def cluster() -> VirtualCluster:
+    return with_learners(3)
+
+
 @pytest.mark.parametrize(
     ("new", "ids"),
     [("4", "1234"), ("45", "12345"), ("", "12"), ("", "1"), ("456", "456"), ("45", "145"), ("45", "1245")],
@@ -83,8 +88,7 @@ def test_rejects_concurrent_change() -> None:
 
 
 @pytest.mark.parametrize("update", ["pending", "committed", "compacted", "later"])
-def test_update_with_the_same_id_is_no_earlier_attempt(update: str) -> None:
-    cluster = with_learners(3)
+def test_update_with_the_same_id_is_no_earlier_attempt(update: str, cluster: VirtualCluster) -> None:
     cluster.commit(b"before")
     leader = cluster.leader()
     request_id = new_request_id(cluster.wall)
@@ -165,9 +169,7 @@ def test_removed_peer_does_not_disrupt_leader() -> None:
     assert (leader.role, leader.term) == ("leader", term)
 
 
-def test_stops_waiting_for_unreachable_removed_peer() -> None:
-    cluster = with_learners(3)
-    leader = cluster.leader()
+def test_stops_waiting_for_unreachable_removed_peer(cluster: VirtualCluster, leader: Peer) -> None:
     removed, rest = others(cluster, leader)
     cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
@@ -290,9 +292,7 @@ def test_rejects_expired_request_id() -> None:
     assert cluster.change_result(request_id) == (4, ABSENT)
 
 
-def test_follower_redirects_change() -> None:
-    cluster = with_learners(3)
-    leader = cluster.leader()
+def test_follower_redirects_change(cluster: VirtualCluster, leader: Peer) -> None:
     request_id = cluster.request_change(others(cluster, leader)[0].id, "12")
     cluster.run(0.01)
     assert cluster.change_result(request_id) == (0, leader.id)
@@ -493,9 +493,7 @@ class TestUnknownSenders:
         (reply,) = cluster.client_replies[b"\7"]
         assert Protocols.REQUEST_VOTE.decode_response(reply) == (50, True)
 
-    def test_ignores_unknown_sender_while_leader_is_active(self) -> None:
-        cluster = with_learners(3)
-        leader = cluster.leader()
+    def test_ignores_unknown_sender_while_leader_is_active(self, cluster: VirtualCluster, leader: Peer) -> None:
         follower, _ = others(cluster, leader)
         cluster.commit(b"x")
         vote = Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "9", 50, 99, 50)
@@ -554,10 +552,8 @@ def test_change_during_snapshot_transfer(ids: str) -> None:
         cluster.run_until(lambda: three.role == "client")
 
 
-def test_snapshot_uses_configuration_at_its_index() -> None:
+def test_snapshot_uses_configuration_at_its_index(cluster: VirtualCluster, leader: Peer) -> None:
     """A later configuration may still be truncated (tests/faults.md, row 26)."""
-    cluster = with_learners(3)
-    leader = cluster.leader()
     index = cluster.commit(b"before")
     rest = [peer.id for peer in others(cluster, leader)]
     cluster.partition([leader.id], rest)
@@ -597,9 +593,8 @@ def test_leader_with_uncommitted_removal_campaigns(seed: int) -> None:
     assert (leader.role, other.role) == ("client", "leader")
 
 
-def test_peer_with_committed_removal_does_not_campaign() -> None:
+def test_peer_with_committed_removal_does_not_campaign(cluster: VirtualCluster) -> None:
     """A restart loses the commit index, which the removed peer must recover from the other peers."""
-    cluster = with_learners(3)
     removed = others(cluster, cluster.leader())[0]
     cluster.change([peer.id for peer in cluster.peers.values() if peer is not removed])
     cluster.run_until(lambda: removed.role == "client")
@@ -700,8 +695,7 @@ class TestExpectedMembers:
         cluster.run_until(lambda: cluster.changed(retry))
         assert cluster.peers["4"].running.raft.is_admitted
 
-    def test_plain_request_needs_only_a_quorum(self) -> None:
-        cluster = with_learners(3)
+    def test_plain_request_needs_only_a_quorum(self, cluster: VirtualCluster) -> None:
         cluster.add("4", "123")
         cluster.change("1234")
         assert cluster.leader().members == "1234"
@@ -743,9 +737,8 @@ class TestExpectedMembers:
         assert self.outcome(cluster, request_id) == (1, index)
 
     @pytest.mark.parametrize(("suffix", "status"), [("?key=none", 1), ("?key=" + "0" * 64, CONFIG_IN_PROGRESS)])
-    def test_compares_keys(self, suffix: str, status: int) -> None:
+    def test_compares_keys(self, suffix: str, status: int, cluster: VirtualCluster) -> None:
         """A client with keys adds the first suffix to the URLs that have no key."""
-        cluster = with_learners(3)
         expected = [[each, url_of(each) + suffix] for each in "123"]
         peers = [[each, url_of(each)] for each in "12"]
         request_id = new_request_id(cluster.wall)
@@ -754,9 +747,7 @@ class TestExpectedMembers:
         assert (self.outcome(cluster, request_id) or ())[:1] == (status,)
 
     @pytest.mark.parametrize("expected", [None, [], "123", [["1"]], [["1", 2]]])
-    def test_drops_malformed_list(self, expected: object) -> None:
-        cluster = with_learners(3)
-        leader = cluster.leader()
+    def test_drops_malformed_list(self, expected: object, cluster: VirtualCluster, leader: Peer) -> None:
         frames = Protocols.CONDITIONAL_CONFIG_UPDATE.encode_request(b"&", SECRET, [["1", url_of("1")]], expected)
         cluster.request(leader.id, new_request_id(cluster.wall), frames)
         check_same(cluster, "123")
@@ -811,9 +802,8 @@ class TestPresumedMembers:
         cluster.run_until(lambda: returning.members == "234")
         assert self.presumed(returning) == ""
 
-    def test_learner_notices_loss_of_leader(self) -> None:
+    def test_learner_notices_loss_of_leader(self, cluster: VirtualCluster) -> None:
         """It may have missed its own promotion, too."""
-        cluster = with_learners(3)
         cluster.change("12")
         learner = cluster.add("4", "125")
         learner.start()

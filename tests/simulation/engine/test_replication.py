@@ -33,6 +33,11 @@ def appends(cluster: VirtualCluster) -> list[list[int]]:
     return [[len(frame) for frame in frames[8:]] for *_, frames in cluster.sent if frames[1] == b"+" and frames[8:]]
 
 
+@pytest.fixture
+def follower() -> Follower:
+    return Follower(1)
+
+
 def test_append_size_limit_for_zmq_raft() -> None:
     """The setting ``peerMsgDataSize`` limits an append (docs/protocol.md, "Peer RPCs")."""
     cluster, (leader, *_) = started(zmq_raft=True)
@@ -164,9 +169,8 @@ def test_probes_with_single_entries() -> None:
 class TestFollower:
     """The rules for receivers of AppendEntries in figure 2, message by message."""
 
-    def test_duplicate_gets_cached_reply(self) -> None:
+    def test_duplicate_gets_cached_reply(self, follower: Follower) -> None:
         """The same identity and message id mean the same message (docs/protocol.md, "Peer RPCs")."""
-        follower = Follower(1)
         first = append(1, 1, 1, 0, entry(2, 1, b"first"))
         assert follower.send(first, 7) == (1, True, None, None)
         # As a new message this would be rejected, because there is no entry 9.
@@ -176,9 +180,8 @@ class TestFollower:
         assert follower.send(first, 7, identity=b"again") == (1, True, None, None)
         assert follower.peer.terms() == [1, 1]
 
-    def test_acknowledges_only_after_sync(self) -> None:
+    def test_acknowledges_only_after_sync(self, follower: Follower) -> None:
         """See docs/protocol.md, "Elections and commits", 5."""
-        follower = Follower(1)
         engine = follower.peer.running
         now, wall = follower.cluster.now, follower.cluster.wall
         engine.receive([b"leader", b"\x09", *append(1, 1, 1, 0, entry(2, 1))], now, wall)
@@ -188,9 +191,8 @@ class TestFollower:
         assert follower.peer.log.crash().last_index == 1
         follower.peer.log = engine.log  # the same log, still not synced
 
-    def test_configuration_applies_on_append_and_reverts_on_truncation(self) -> None:
+    def test_configuration_applies_on_append_and_reverts_on_truncation(self, follower: Follower) -> None:
         """Truncation reverts two configurations at once, durably (Raft paper, §6; tests/faults.md, rows 30 and W7)."""
-        follower = Follower(1)
         peers = [[peer_id, url] for peer_id, url in follower.peer.running.raft.configuration.urls.items()]
         four, five = (
             [*peers, *([str(n), f"tcp://127.0.0.1:{9000 + n}"] for n in range(4, last + 1))] for last in (4, 5)
@@ -208,21 +210,18 @@ class TestFollower:
         follower.cluster.start("1")
         assert set(follower.peer.running.raft.configuration.urls) == set("123")
 
-    def test_persists_initial_configuration(self) -> None:
+    def test_persists_initial_configuration(self, follower: Follower) -> None:
         """Only the log changes the membership. Otherwise, editing one peer's file would give it a different quorum."""
-        follower = Follower(1)
         follower.cluster.crash("1")
         follower.cluster.ids.append("4")
         follower.cluster.start("1")
         assert set(follower.peer.running.raft.configuration.urls) == set("123")
 
-    def test_drops_malformed_configuration(self) -> None:
-        follower = Follower(1)
+    def test_drops_malformed_configuration(self, follower: Follower) -> None:
         assert follower.send(append(1, 1, 1, 1, config_entry(2, 1, "nonsense"))) is None
         assert follower.peer.terms() == [1]
 
-    def test_does_not_acknowledge_failed_sync(self) -> None:
-        follower = Follower(1)
+    def test_does_not_acknowledge_failed_sync(self, follower: Follower) -> None:
         follower.peer.log.fail(OSError("no space left"))
         assert follower.send(append(1, 1, 1, 0, entry(2, 1))) is None
         assert "no space left" in str(follower.peer.failure)
@@ -252,24 +251,21 @@ class TestFollower:
             "itself",
         ],
     )
-    def test_drops_invalid_request(self, frames: list[bytes]) -> None:
-        follower = Follower(1)
+    def test_drops_invalid_request(self, frames: list[bytes], follower: Follower) -> None:
         assert follower.send(frames) is None
         assert follower.peer.running.dropped["malformed message"] == 1
         assert follower.peer.terms() == [1]
 
     @pytest.mark.parametrize("message_id", [b"", b"\1\2\3\4", bytes(12)])
-    def test_drops_invalid_message_id(self, message_id: bytes) -> None:
-        follower = Follower(1)
+    def test_drops_invalid_message_id(self, message_id: bytes, follower: Follower) -> None:
         follower.peer.deliver("", [b"leader", message_id, *append(1, 1, 1, 1)])
         follower.cluster.run(0.0)
         assert follower.peer.running.dropped["malformed message"] == 1
         assert follower.commit_index == 0
 
 
-def test_cached_reply_is_scoped_to_term() -> None:
+def test_cached_reply_is_scoped_to_term(follower: Follower) -> None:
     """Otherwise, a later request with the same identity and message id would get it."""
-    follower = Follower(1)
     assert follower.send(append(1, 1, 1, 0, entry(2, 1)), 7) == (1, True, None, None)
     assert follower.send(append(3, 2, 1, 0, entry(3, 3)), 7) == (3, True, None, None)
     assert follower.peer.terms() == [1, 1, 3]

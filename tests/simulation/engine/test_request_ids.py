@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import SECRET, VirtualCluster, started
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
 from zmqraft.protocol import new_request_id
 from zmqraft.server.engine.clients import backpressure
@@ -42,8 +42,7 @@ def run_with_load(cluster: VirtualCluster, seconds: float = 2.0) -> None:
 @pytest.mark.quick("2.0-32400.0", "2.0--32400.0")
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR, 10**8])
 @pytest.mark.parametrize("duration", [2.0, 15.0])
-def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float) -> None:
-    leader = cluster.leader()
+def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float, leader: Peer) -> None:
     request_id = cluster.update(leader.id, b"data")
     run_with_load(cluster)
     leader.clock_step = step
@@ -71,8 +70,7 @@ def test_deduplicates_with_wrong_clock_at_restart(cluster: VirtualCluster, step:
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, step: float) -> None:
-    leader = cluster.leader()
+def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, step: float, leader: Peer) -> None:
     request_id = cluster.update(leader.id, b"data")
     cluster.run(0.1)
     other = next(peer for peer in cluster.peers.values() if peer is not leader)
@@ -86,9 +84,8 @@ def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, st
 
 
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
-def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: float) -> None:
+def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: float, leader: Peer) -> None:
     """The snapshot contains the request ids."""
-    leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
     behind.clock_step = step
     cluster.crash(behind.id)
@@ -105,9 +102,8 @@ def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: flo
     run_with_load(cluster)
 
 
-def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster) -> None:
+def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster, leader: Peer) -> None:
     """If the Capabilities response is late, the leader sends the snapshot without request ids, as for zmq-raft."""
-    leader = cluster.leader()
     behind = next(peer for peer in cluster.peers.values() if peer is not leader)
     cluster.crash(behind.id)
     request_id = cluster.update(leader.id, b"data")

@@ -30,8 +30,7 @@ def test_committed_update_gets_one_reply(cluster: VirtualCluster) -> None:
     assert replies(cluster, request_id) == [(True, 2)]
 
 
-def test_no_reply_without_quorum(cluster: VirtualCluster) -> None:
-    leader = cluster.leader()
+def test_no_reply_without_quorum(cluster: VirtualCluster, leader: Peer) -> None:
     cluster.partition()
     request_id = cluster.update(leader.id, b"data")
     cluster.run(0.1)
@@ -60,9 +59,8 @@ def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
     assert sum(entry.request_id == request_id for entry in cluster.leader().entries()) == 1
 
 
-def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster) -> None:
+def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster, leader: Peer) -> None:
     """The final reply goes to the connection of the latest retry (tests/faults.md, row W22)."""
-    leader = cluster.leader()
     routes: list[bytes] = []
     reply = cluster.reply
 
@@ -85,8 +83,7 @@ def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster) -
     assert leader.log.last_index == 2
 
 
-def test_slow_update_gets_one_accepted_reply(cluster: VirtualCluster) -> None:
-    leader = cluster.leader()
+def test_slow_update_gets_one_accepted_reply(cluster: VirtualCluster, leader: Peer) -> None:
     cluster.partition()
     request_id = cluster.update(leader.id, b"data")
     cluster.run(ACCEPT_AFTER - 0.01)
@@ -261,8 +258,7 @@ def test_evicted_id_stays_rejected_after_clock_rollback(cluster: VirtualCluster)
 
 
 @pytest.mark.parametrize("data", [b"", bytes(10 * 1024 * 1024 + 1)], ids=["empty", "too large"])
-def test_drops_update_of_invalid_size(cluster: VirtualCluster, data: bytes) -> None:
-    leader = cluster.leader()
+def test_drops_update_of_invalid_size(cluster: VirtualCluster, data: bytes, leader: Peer) -> None:
     request_id = cluster.update(leader.id, data)
     cluster.run(0.1)
     assert replies(cluster, request_id) == []
@@ -270,8 +266,7 @@ def test_drops_update_of_invalid_size(cluster: VirtualCluster, data: bytes) -> N
     assert leader.log.last_index == 1
 
 
-def test_step_down_rejects_pending_updates(cluster: VirtualCluster) -> None:
-    leader = cluster.leader()
+def test_step_down_rejects_pending_updates(cluster: VirtualCluster, leader: Peer) -> None:
     others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
     cluster.partition(others)
     waiting = [cluster.update(leader.id, b"data") for _ in range(3)]

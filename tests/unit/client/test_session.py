@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.session_driver import GRACE_S, PEERS, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
+from zmqraft.client.session.calls import ApplyRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
@@ -16,7 +17,7 @@ from zmqraft.client.session.requests import (
     UpdateRequest,
 )
 from zmqraft.client.session.session import ClientSession
-from zmqraft.constants import ABSENT, INTEGER_MAX, REQUEST_TRANSFER
+from zmqraft.constants import ABSENT, APPLY, INTEGER_MAX, REQUEST_TRANSFER, REQUEST_UPDATE
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
@@ -25,6 +26,7 @@ from zmqraft.errors import (
     NotLeaderError,
     RequestExpiredError,
     RequestTimeoutError,
+    ResultForgottenError,
 )
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import Protocols
@@ -42,16 +44,23 @@ def collect_probes(driver: Driver, count: int) -> list[Sent]:
     return probed
 
 
+@pytest.fixture
+def driver() -> Driver:
+    return ready()
+
+
 class TestLeaderDiscovery:
-    def test_idle_session_does_nothing(self) -> None:
-        driver = Driver.following()
+    @pytest.fixture
+    def driver(self) -> Driver:
+        return Driver.following()
+
+    def test_idle_session_does_nothing(self, driver: Driver) -> None:
         driver.advance(10)
         assert driver.session.next_time() is None
         assert driver.session.url is None
         assert driver.read() == []
 
-    def test_first_seed_is_leader(self) -> None:
-        driver = Driver.following()
+    def test_first_seed_is_leader(self, driver: Driver) -> None:
         sink = driver.update(b"data")
         driver.find_leader("1")
         message = driver.read_one(b"=")
@@ -67,8 +76,7 @@ class TestLeaderDiscovery:
         driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIG, False, "c", [])
         assert driver.read_one(b"^").url == URLS["3"]
 
-    def test_skips_unresponsive_peer_after_timeout(self) -> None:
-        driver = Driver.following()
+    def test_skips_unresponsive_peer_after_timeout(self, driver: Driver) -> None:
         driver.update()
         assert driver.read_one(b"^").url == URLS["1"]
         driver.advance(TIMEOUT_S - TICK)
@@ -77,8 +85,7 @@ class TestLeaderDiscovery:
         driver.find_leader("2")
         assert driver.links == [URLS["1"], URLS["2"]]
 
-    def test_waits_for_grace_delay_after_leaderless_pass(self) -> None:
-        driver = Driver.following()
+    def test_waits_for_grace_delay_after_leaderless_pass(self, driver: Driver) -> None:
         driver.update()
         for peer_id in URLS:
             probe = driver.read_one(b"^")
@@ -90,8 +97,7 @@ class TestLeaderDiscovery:
         driver.advance(TICK)
         assert driver.read_one(b"^").url == URLS["1"]
 
-    def test_circular_hints_probe_each_peer_once_per_pass(self) -> None:
-        driver = Driver.following()
+    def test_circular_hints_probe_each_peer_once_per_pass(self, driver: Driver) -> None:
         driver.update()
         for peer_id, named in (("1", "2"), ("2", "1"), ("3", "2")):
             probe = driver.read_one(b"^")
@@ -100,8 +106,7 @@ class TestLeaderDiscovery:
         assert driver.read() == []
         assert driver.session.url is None
 
-    def test_skips_unresponsive_peer_for_one_pass(self) -> None:
-        driver = Driver.following()
+    def test_skips_unresponsive_peer_for_one_pass(self, driver: Driver) -> None:
         driver.update()
         driver.read()
         driver.advance(TIMEOUT_S)
@@ -119,8 +124,7 @@ class TestLeaderDiscovery:
         assert probed[:4] == pairs + pairs
         assert sorted(probed[4:7]) == sorted(URLS.values())
 
-    def test_probes_unresponsive_peers_at_limited_rate(self) -> None:
-        driver = Driver.following()
+    def test_probes_unresponsive_peers_at_limited_rate(self, driver: Driver) -> None:
         sink = driver.update(timeout=60)
         driver.advance(59.9)
         probed = [message.url for message in driver.read()]
@@ -141,8 +145,7 @@ class TestLeaderDiscovery:
         driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIG, False, "x", peers)
         assert driver.read_one(b"^").url == URLS["2"]
 
-    def test_set_seeds_replaces_known_peers(self) -> None:
-        driver = Driver.following()
+    def test_set_seeds_replaces_known_peers(self, driver: Driver) -> None:
         sink = driver.update()
         driver.find_leader("1")
         driver.read_one(b"=")
@@ -165,8 +168,7 @@ class TestLeaderDiscovery:
         driver.lose_leader()
         assert NEW_URL in [sent.url for sent in collect_probes(driver, 4)]
 
-    def test_malformed_configuration_counts_as_no_response(self) -> None:
-        driver = Driver.following()
+    def test_malformed_configuration_counts_as_no_response(self, driver: Driver) -> None:
         driver.update()
         probe = driver.read_one(b"^")
         driver.reply(probe, Protocols.REQUEST_CONFIG, True, "1", [["1"]])
@@ -231,8 +233,7 @@ class TestLeaderDiscovery:
         assert URLS["1"] in warning
         assert "another cluster" in warning
 
-    def test_ignores_hint_from_other_cluster(self) -> None:
-        driver = Driver.following()
+    def test_ignores_hint_from_other_cluster(self, driver: Driver) -> None:
         driver.update()
         driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster-a")
         driver.read_one(b"=")
@@ -241,8 +242,7 @@ class TestLeaderDiscovery:
         driver.hint("2", cluster_id="cluster-a")
         assert driver.session.url == URLS["2"]
 
-    def test_search_stops_with_last_request(self) -> None:
-        driver = Driver.following()
+    def test_search_stops_with_last_request(self, driver: Driver) -> None:
         sink = driver.update(timeout=0.1)
         driver.advance(1)
         assert isinstance(sink.result, RequestTimeoutError)
@@ -254,8 +254,7 @@ class TestLeaderDiscovery:
 
 
 class TestUpdates:
-    def test_pipelined_updates_keep_order(self) -> None:
-        driver = ready()
+    def test_pipelined_updates_keep_order(self, driver: Driver) -> None:
         sinks = [driver.update(b"%d" % n) for n in range(100)]
         messages = driver.read()
         assert [message.arguments[0] for message in messages] == [b"%d" % n for n in range(100)]
@@ -264,14 +263,12 @@ class TestUpdates:
         assert [sink.result for sink in sinks] == list(range(2, 102))
         assert driver.session.request_count == 0
 
-    def test_not_leader_without_hint_probes_other_peers_first(self) -> None:
-        driver = ready("1")
+    def test_not_leader_without_hint_probes_other_peers_first(self, driver: Driver) -> None:
         driver.update()
         driver.not_leader(driver.read_one(b"="), None)
         assert driver.read_one(b"^").url in (URLS["2"], URLS["3"])
 
-    def test_expired_id_is_not_retried(self) -> None:
-        driver = ready()
+    def test_expired_id_is_not_retried(self, driver: Driver) -> None:
         sink = driver.update(request_id=bytes(range(12)))
         driver.reply(driver.read_one(b"="), Protocols.REQUEST_UPDATE, False, ABSENT)
         assert isinstance(sink.result, RequestExpiredError)
@@ -279,8 +276,7 @@ class TestUpdates:
         driver.advance(5)
         assert driver.read() == []
 
-    def test_timeout_probes_next_peer_and_retries_same_id(self) -> None:
-        driver = ready("1")
+    def test_timeout_probes_next_peer_and_retries_same_id(self, driver: Driver) -> None:
         sink = driver.update()
         first = driver.read_one(b"=")
         driver.advance(TIMEOUT_S - TICK)
@@ -295,8 +291,7 @@ class TestUpdates:
         driver.committed(again, 2)
         assert sink.result == 2
 
-    def test_unresponsive_leader_is_skipped_for_two_passes(self) -> None:
-        driver = ready("1")
+    def test_unresponsive_leader_is_skipped_for_two_passes(self, driver: Driver) -> None:
         driver.update()
         driver.lose_leader()
         probed = []
@@ -309,8 +304,7 @@ class TestUpdates:
         assert URLS["1"] not in probed[:4]
         assert URLS["1"] in probed[4:]
 
-    def test_accepted_reply_restarts_timer(self) -> None:
-        driver = ready()
+    def test_accepted_reply_restarts_timer(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         sink = driver.update()
         message = driver.read_one(b"=")
@@ -321,12 +315,11 @@ class TestUpdates:
         driver.committed(message, 2)
         assert sink.result == 2
 
-    def test_accepted_replies_do_not_prove_liveness(self) -> None:
+    def test_accepted_replies_do_not_prove_liveness(self, driver: Driver) -> None:
         """An isolated leader accepts updates but commits nothing, so the client must leave it.
 
         See tests/faults.md, row W11.
         """
-        driver = ready("1")
         sink = driver.update(b"lost")
         driver.accepted(driver.read_one(b"="))
         for _ in range(6):
@@ -338,8 +331,7 @@ class TestUpdates:
         assert driver.session.counters.searches == 1
         assert sink.pending
 
-    def test_queued_update_does_not_trigger_failover(self) -> None:
-        driver = ready()
+    def test_queued_update_does_not_trigger_failover(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         waiting = driver.update(b"waiting")
         message = driver.read_one(b"=")
@@ -353,8 +345,7 @@ class TestUpdates:
         assert driver.session.counters.retransmits == 0
         assert sum(not sink.pending for sink in before) == 19
 
-    def test_retransmits_overtaken_update(self) -> None:
-        driver = ready()
+    def test_retransmits_overtaken_update(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         sink = driver.update(b"dropped")
         dropped = driver.read_one(b"=")
@@ -367,8 +358,7 @@ class TestUpdates:
         assert driver.session.counters.retransmits == 1
         assert driver.session.counters.searches == 0
 
-    def test_unsent_update_is_not_retransmitted(self) -> None:
-        driver = ready()
+    def test_unsent_update_is_not_retransmitted(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         first, second = Sink(), Sink()
         for sink in (first, second):
@@ -384,8 +374,7 @@ class TestUpdates:
         driver.read_one(b"=")
         assert driver.session.counters.retransmits == 0
 
-    def test_late_reply_does_not_mark_others_overtaken(self) -> None:
-        driver = ready()
+    def test_late_reply_does_not_mark_others_overtaken(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         driver.update(b"first")
         first = driver.read_one(b"=")
@@ -431,8 +420,7 @@ class TestUpdates:
         ],
         ids=repr,
     )
-    def test_drops_and_counts_malformed_replies(self, frames: tuple[bytes, ...]) -> None:
-        driver = ready()
+    def test_drops_and_counts_malformed_replies(self, frames: tuple[bytes, ...], driver: Driver) -> None:
         sink = driver.update()
         message = driver.read_one(b"=")
         driver.reply_frames(message, *frames)
@@ -441,8 +429,7 @@ class TestUpdates:
         driver.committed(message, INTEGER_MAX)
         assert sink.result == INTEGER_MAX
 
-    def test_drops_and_counts_unknown_replies(self) -> None:
-        driver = ready()
+    def test_drops_and_counts_unknown_replies(self, driver: Driver) -> None:
         driver.committed(new_request_id(), 5)
         driver.session.receive([], driver.now)
         driver.session.receive([b""], driver.now)
@@ -461,8 +448,7 @@ class TestUpdates:
 class TestUnresponsiveLeader:
     """Failover before the RPC timeout expires. test_lost_leader.py covers this with real processes."""
 
-    def test_fails_over_on_first_hint(self) -> None:
-        driver = ready("1")
+    def test_fails_over_on_first_hint(self, driver: Driver) -> None:
         sink = driver.update()
         lost = driver.read_one(b"=")
         driver.advance(0.24)
@@ -475,8 +461,7 @@ class TestUnresponsiveLeader:
         assert sink.result == 2
         assert driver.session.counters.searches == 0
 
-    def test_polls_other_peers_round_robin(self) -> None:
-        driver = ready("1")
+    def test_polls_other_peers_round_robin(self, driver: Driver) -> None:
         driver.update()
         driver.advance(TIMEOUT_S - TICK)
         assert set(driver.polled) == {URLS["2"], URLS["3"]}
@@ -484,8 +469,7 @@ class TestUnresponsiveLeader:
         assert abs(driver.polled.count(URLS["2"]) - driver.polled.count(URLS["3"])) <= 1
 
     @pytest.mark.parametrize("leader_id", ["1", None, "unknown"])
-    def test_ignores_hint_without_new_leader(self, leader_id: str | None) -> None:
-        driver = ready("1")
+    def test_ignores_hint_without_new_leader(self, leader_id: str | None, driver: Driver) -> None:
         sink = driver.update()
         message = driver.read_one(b"=")
         driver.advance(0.2)
@@ -495,8 +479,7 @@ class TestUnresponsiveLeader:
         assert driver.links == [URLS["1"]]
 
     @pytest.mark.parametrize("is_idle", [False, True])
-    def test_polls_at_once_if_leader_refuses_connections(self, is_idle: bool) -> None:
-        driver = ready()
+    def test_polls_at_once_if_leader_refuses_connections(self, is_idle: bool, driver: Driver) -> None:
         if not is_idle:
             driver.update()
         driver.session.on_connection_failure(driver.now)
@@ -512,8 +495,7 @@ class TestUnresponsiveLeader:
         driver.advance(0.01)
         assert len(driver.polled) == 2
 
-    def test_slow_commits_do_not_trigger_polling(self) -> None:
-        driver = ready("1")
+    def test_slow_commits_do_not_trigger_polling(self, driver: Driver) -> None:
         driver.auto_reply_probes = True
         for index in range(2, 12):
             sink = driver.update()
@@ -525,9 +507,8 @@ class TestUnresponsiveLeader:
         assert driver.probe_count <= 10
         assert driver.links == [URLS["1"]]
 
-    def test_poll_delay_grows_with_latency(self) -> None:
+    def test_poll_delay_grows_with_latency(self, driver: Driver) -> None:
         """If slow replies made every client poll more, an overloaded cluster would never recover."""
-        driver = ready("1")
         for index in range(2, 102):
             driver.update()
             driver.advance(0.2)
@@ -535,9 +516,8 @@ class TestUnresponsiveLeader:
         assert len(driver.polled) <= 10
         assert driver.session.counters.searches == 0
 
-    def test_slow_leader_gets_longer_to_answer_probe(self) -> None:
+    def test_slow_leader_gets_longer_to_answer_probe(self, driver: Driver) -> None:
         """Polls need new connections, which cost an overloaded machine far more than the requests do."""
-        driver = ready("1")
         driver.auto_reply_probes = True
         driver.update()
         message = driver.read_one(b"=")
@@ -548,8 +528,7 @@ class TestUnresponsiveLeader:
         driver.advance(TIMEOUT_S - TICK)
         assert driver.session.poll_urls == ()
 
-    def test_polling_stops_after_reply(self) -> None:
-        driver = ready("1")
+    def test_polling_stops_after_reply(self, driver: Driver) -> None:
         driver.update()
         message = driver.read_one(b"=")
         driver.advance(0.2)
@@ -567,16 +546,14 @@ class TestUnresponsiveLeader:
         assert driver.read() == []
         assert driver.polled == []
 
-    def test_counts_malformed_hints(self) -> None:
-        driver = ready("1")
+    def test_counts_malformed_hints(self, driver: Driver) -> None:
         driver.update()
         driver.advance(0.2)
         for frames in ([], [b"\x01"], [b"\x01", b"\x01", b"\xa11", b"\xa1x"]):
             driver.session.receive_poll_reply(frames, driver.now)
         assert driver.session.counters.malformed_replies == 3
 
-    def test_follow_switches_leader(self) -> None:
-        driver = ready("1")
+    def test_follow_switches_leader(self, driver: Driver) -> None:
         driver.session.follow("1", [*URLS.items()], driver.now)
         assert driver.links == [URLS["1"]]
         driver.session.follow("3", [*URLS.items()], driver.now)
@@ -586,8 +563,7 @@ class TestUnresponsiveLeader:
 
 
 class TestTimeouts:
-    def test_times_out_at_deadline(self) -> None:
-        driver = ready()
+    def test_times_out_at_deadline(self, driver: Driver) -> None:
         sink = driver.update(timeout=0.25, request_id=bytes(range(12)))
         driver.advance(0.25 - TICK)
         assert sink.pending
@@ -646,8 +622,7 @@ class TestTimeouts:
         assert driver.read() == []
         assert len(driver.links) == 1
 
-    def test_cancelled_request_is_not_retried(self) -> None:
-        driver = ready()
+    def test_cancelled_request_is_not_retried(self, driver: Driver) -> None:
         sink = Sink()
         request = UpdateRequest(SECRET, new_request_id(), b"data", sink)
         driver.start(request)
@@ -659,8 +634,7 @@ class TestTimeouts:
         assert sink.pending
         assert driver.session.next_time() is None
 
-    def test_deadline_heap_stays_bounded(self) -> None:
-        driver = ready()
+    def test_deadline_heap_stays_bounded(self, driver: Driver) -> None:
         for index in range(5000):
             driver.update(timeout=3600)
             driver.committed(driver.read_one(b"="), index + 2)
@@ -672,16 +646,14 @@ class TestDuplicates:
 
     ID = bytes(range(12))
 
-    def test_duplicates_share_one_message(self) -> None:
-        driver = ready()
+    def test_duplicates_share_one_message(self, driver: Driver) -> None:
         sinks = [driver.update(request_id=self.ID) for _ in range(3)]
         driver.committed(driver.read_one(b"="), 9)
         assert [sink.result for sink in sinks] == [9, 9, 9]
         assert driver.session.request_count == 0
 
     @pytest.mark.parametrize("shorter", [0, 1, 2])
-    def test_duplicates_have_independent_deadlines(self, shorter: int) -> None:
-        driver = ready()
+    def test_duplicates_have_independent_deadlines(self, shorter: int, driver: Driver) -> None:
         sinks = [driver.update(request_id=self.ID, timeout=0.2 if n == shorter else 60) for n in range(3)]
         message = driver.read_one(b"=")
         driver.advance(0.3)
@@ -689,8 +661,7 @@ class TestDuplicates:
         driver.committed(message, 9)
         assert [sink.result for n, sink in enumerate(sinks) if n != shorter] == [9, 9]
 
-    def test_duplicate_inherits_unsent_message(self) -> None:
-        driver = ready()
+    def test_duplicate_inherits_unsent_message(self, driver: Driver) -> None:
         sinks = [Sink(), Sink()]
         requests = [UpdateRequest(SECRET, self.ID, b"data", sink) for sink in sinks]
         for request in requests:
@@ -700,8 +671,7 @@ class TestDuplicates:
         assert sinks[0].pending
         assert sinks[1].result == 9
 
-    def test_rejects_id_reuse_by_other_request_type(self) -> None:
-        driver = ready()
+    def test_rejects_id_reuse_by_other_request_type(self, driver: Driver) -> None:
         first, second = driver.update(request_id=self.ID), Sink()
         driver.start(ConfigUpdateRequest(SECRET, self.ID, [("1", URLS["1"])], second))
         assert isinstance(second.result, LocalProtocolError)
@@ -805,8 +775,7 @@ class TestConfigUpdate:
         driver.start(ConfigUpdateRequest(SECRET, new_request_id(), self.PEERS, sink))
         return sink
 
-    def test_searches_use_new_members(self) -> None:
-        driver = ready()
+    def test_searches_use_new_members(self, driver: Driver) -> None:
         self.start(driver)
         driver.reply(driver.read_one(b"&"), Protocols.CONFIG_UPDATE, 1, 77)
         driver.update()
@@ -814,8 +783,7 @@ class TestConfigUpdate:
         driver.advance(TIMEOUT_S)
         assert "tcp://10.0.0.4:8047" in [sent.url for sent in collect_probes(driver, 4)]
 
-    def test_retries_at_new_leader(self) -> None:
-        driver = ready("1")
+    def test_retries_at_new_leader(self, driver: Driver) -> None:
         sink = self.start(driver)
         message = driver.read_one(b"&")
         driver.reply(message, Protocols.CONFIG_UPDATE, 0, "3")
@@ -826,15 +794,13 @@ class TestConfigUpdate:
         assert sink.result == 77
 
     @pytest.mark.parametrize(("status", "error"), [(3, ConfigUpdateInProgressError), (4, RequestExpiredError)])
-    def test_other_refusals(self, status: int, error: type[Exception]) -> None:
-        driver = ready()
+    def test_other_refusals(self, status: int, error: type[Exception], driver: Driver) -> None:
         sink = self.start(driver)
         driver.reply(driver.read_one(b"&"), Protocols.CONFIG_UPDATE, status)
         assert isinstance(sink.result, error)
 
     @pytest.mark.parametrize("values", [(5,), (2, "text"), (1, "x"), (0, 5)], ids=repr)
-    def test_counts_malformed_replies(self, values: tuple[object, ...]) -> None:
-        driver = ready()
+    def test_counts_malformed_replies(self, values: tuple[object, ...], driver: Driver) -> None:
         sink = self.start(driver)
         driver.reply(driver.read_one(b"&"), Protocols.CONFIG_UPDATE, *values)
         assert driver.session.counters.malformed_replies == 1
@@ -913,8 +879,7 @@ class TestHeartbeat:
 
 
 class TestClosing:
-    def test_close_fails_all_requests(self) -> None:
-        driver = ready()
+    def test_close_fails_all_requests(self, driver: Driver) -> None:
         sinks = [driver.update(), driver.update()]
         driver.session.close()
         assert [type(sink.result) for sink in sinks] == [ClosedError] * 2
@@ -925,9 +890,8 @@ class TestClosing:
         assert isinstance(late.result, ClosedError)
         driver.session.close()
 
-    def test_drops_unsent_messages_of_cancelled_requests(self) -> None:
+    def test_drops_unsent_messages_of_cancelled_requests(self, driver: Driver) -> None:
         """While the socket's send queue is full, messages stay in the session, where they can still be dropped."""
-        driver = ready()
         requests = [UpdateRequest(SECRET, new_request_id(), b"%d" % n, Sink()) for n in range(1000)]
         for request in requests:
             driver.session.start(request, driver.now)
@@ -947,3 +911,22 @@ def test_transfer_request_is_not_repeated_to_new_leader() -> None:
     driver.cluster_info(driver.read_one(b"^"), "2", is_leader=True, cluster_id="c")
     assert driver.read() == []
     assert sink.result == 0.0
+
+
+def test_sent_apply_is_committed_by_zmq_raft_leader() -> None:
+    """NotSupportedError would claim that nothing was appended, which nobody knows."""
+    driver = Driver.following()
+    request = ApplyRequest(new_request_id(), b"data")
+    request.sink = sink = Sink()
+    driver.start(request)
+    driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster")
+    sent = driver.read_one(APPLY)
+    driver.not_leader(sent, "2")
+    # The reply of zmq-raft has no cluster id.
+    driver.find_leader("2")
+    update = driver.read_one(REQUEST_UPDATE)
+    assert (update.id, update.arguments) == (sent.id, (b"data",))
+    assert sink.pending
+    driver.committed(update, 7)
+    assert isinstance(sink.result, ResultForgottenError)
+    assert (sink.result.index, sink.result.request_id) == (7, sent.id)

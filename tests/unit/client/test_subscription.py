@@ -128,6 +128,11 @@ def subscribed(last_index: int = 0, *, slow: bool = False, size: int = 1 << 20) 
     return harness
 
 
+@pytest.fixture
+def harness() -> Harness:
+    return subscribed()
+
+
 class TestPublisher:
     def test_requests_publisher_url_from_leader(self) -> None:
         harness = Harness()
@@ -160,8 +165,7 @@ class TestPublisher:
             indexes += [indexes[-1] + 1, indexes[-1] + 2]
         assert harness.indexes == indexes
 
-    def test_idle_timeout_triggers_search_and_reconnect(self) -> None:
-        harness = subscribed()
+    def test_idle_timeout_triggers_search_and_reconnect(self, harness: Harness) -> None:
         harness.advance(IDLE_TIMEOUT_S / 2)
         harness.publish(0)
         harness.advance(IDLE_TIMEOUT_S - 0.001)
@@ -174,8 +178,7 @@ class TestPublisher:
         harness.find_leader(leader, PUB_URL)
         assert (harness.subscription.generation, harness.subscription.url) == (3, PUB_URL)
 
-    def test_requests_url_from_new_leader(self) -> None:
-        harness = subscribed()
+    def test_requests_url_from_new_leader(self, harness: Harness) -> None:
         harness.driver.update()
         harness.driver.not_leader(harness.driver.read_one(b"="), "3")
         harness.driver.find_leader("3")
@@ -367,8 +370,7 @@ class TestReplacedCluster:
         serve(harness, Leader([1, 9, 9, 9], cluster_id))
         assert (type(harness.error), harness.indexes) == (HistoryLostError, [1, 2, 3])
 
-    def test_does_not_reconnect_to_lost_publisher(self) -> None:
-        harness = subscribed()
+    def test_does_not_reconnect_to_lost_publisher(self, harness: Harness) -> None:
         harness.subscription.on_disconnect()
         assert (harness.subscription.generation, harness.subscription.url) == (2, None)
         serve(harness, Leader([1]), IDLE_TIMEOUT_S + 0.5)
@@ -436,8 +438,7 @@ class TestOrder:
         assert stop.arguments[-1] == b"\x00"
         assert harness.driver.session.request_count == 0
 
-    def test_heartbeat_with_new_index_fetches_immediately(self) -> None:
-        harness = subscribed()
+    def test_heartbeat_with_new_index_fetches_immediately(self, harness: Harness) -> None:
         harness.publish(5)
         harness.empty_reply(harness.read_one(b"<"), 0)
         assert harness.read() == []
@@ -445,8 +446,7 @@ class TestOrder:
         harness.entries(harness.read_one(b"<"), LAST, 1, 6)
         assert harness.indexes == list(range(1, 7))
 
-    def test_empty_fetches_are_rate_limited(self) -> None:
-        harness = subscribed()
+    def test_empty_fetches_are_rate_limited(self, harness: Harness) -> None:
         harness.publish(5)
         fetches = 0
         for _ in range(100):
@@ -458,8 +458,7 @@ class TestOrder:
             harness.advance(0.01)
         assert 2 <= fetches <= 1.0 / GRACE_S + 2
 
-    def test_out_of_order_fetch_restarts(self) -> None:
-        harness = subscribed()
+    def test_out_of_order_fetch_restarts(self, harness: Harness) -> None:
         harness.publish(5)
         harness.entries(harness.read_one(b"<"), LAST, 3, 5)
         assert harness.indexes == []
@@ -496,9 +495,8 @@ class TestOrder:
         ],
         ids=repr,
     )
-    def test_drops_malformed_and_other_cluster_messages(self, message: list[bytes]) -> None:
+    def test_drops_malformed_and_other_cluster_messages(self, message: list[bytes], harness: Harness) -> None:
         """SUB sockets match by prefix, so they also receive messages from a cluster with a longer secret."""
-        harness = subscribed()
         harness.subscription.receive(message, harness.driver.now)
         harness.tick()
         assert harness.subscription.malformed_messages == 1

@@ -2,54 +2,35 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from support.logs import batch_of, make_entry, read_all
-from support.zmq_raft_files import without_segment
+from support.zmq_raft_files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries, without_segment
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile
-
-DATA = Path(__file__).parents[2] / "compat" / "data"
-EXPECTED: dict[str, Any] = json.loads((DATA / "expected.json").read_text())
-DIRECTORIES = sorted(name for name, value in EXPECTED.items() if "entries" in value)
 
 
 def copy_of(name: str, tmp_path: Path) -> Path:
     target = tmp_path / name
-    if (DATA / name).is_dir():
-        shutil.copytree(DATA / name, target)
+    if (COMPAT / name).is_dir():
+        shutil.copytree(COMPAT / name, target)
     else:
-        shutil.copy(DATA / name, target)
+        shutil.copy(COMPAT / name, target)
     return target
 
 
-def entries_of(name: str) -> list[LogEntry]:
-    return [
-        LogEntry(
-            entry["index"],
-            entry["term"],
-            EntryType(entry["type"]),
-            bytes.fromhex(entry["request_id"]),
-            bytes.fromhex(entry["data"]),
-        )
-        for entry in EXPECTED[name]["entries"]
-    ]
-
-
 def test_all_directories_have_expectations() -> None:
-    assert {path.name for path in DATA.iterdir() if path.is_dir()} == {*DIRECTORIES}
+    assert {path.name for path in COMPAT.iterdir() if path.is_dir()} == {*DIRECTORIES}
     assert len(DIRECTORIES) == 4
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
 def test_reads_directory(name: str, tmp_path: Path) -> None:
-    expected, entries = EXPECTED[name], entries_of(name)
+    expected, entries = EXPECTED[name], recorded_entries(name)
     path = copy_of(name, tmp_path)
     before = {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
     log = FileLog.open(path / "log", path / "snap")
@@ -71,7 +52,7 @@ def test_reads_directory(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", DIRECTORIES)
 def test_appends_to_directory(name: str, tmp_path: Path) -> None:
-    path, entries = copy_of(name, tmp_path), entries_of(name)
+    path, entries = copy_of(name, tmp_path), recorded_entries(name)
     log = FileLog.open(path / "log", path / "snap")
     term = log.last_term + 1
     more = [make_entry(index, term, b"more") for index in range(log.last_index + 1, log.last_index + 21)]
@@ -90,7 +71,7 @@ def test_appends_to_directory(name: str, tmp_path: Path) -> None:
 def test_compacted_entries_keep_request_ids(tmp_path: Path) -> None:
     path = copy_of("compacted", tmp_path)
     log = FileLog.open(path / "log", path / "snap")
-    below = [entry for entry in entries_of("multifile") if entry.index <= 10]
+    below = [entry for entry in recorded_entries("multifile") if entry.index <= 10]
     found = {entry.index: log.find_request(entry.request_id) for entry in below if not entry.is_checkpoint}
     assert found == {index: index for index in found}
     assert len(found) == 9
@@ -101,9 +82,9 @@ def test_compacted_entries_keep_request_ids(tmp_path: Path) -> None:
 
 
 def test_files_are_byte_identical(tmp_path: Path) -> None:
-    source = DATA / "multifile"
+    source = COMPAT / "multifile"
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
-    log.append(EntryBatch.from_entries(entries_of("multifile")))
+    log.append(EntryBatch.from_entries(recorded_entries("multifile")))
     log.sync()
     log.close()
     expected = sorted(path.relative_to(source) for path in source.rglob("*"))

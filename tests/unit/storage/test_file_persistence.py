@@ -18,7 +18,6 @@ from zmqraft.storage import RaftPersistence, StatePersistence
 from zmqraft.storage.checksums import crc32c
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
-JOINT = {"old": PEERS, "new": [*PEERS, ("3", "tcp://127.0.0.1:8247")]}
 REQUEST_ID = bytes.fromhex("65956dd526f27e10dc00000d")
 #: The hash is the start of the SHA-256 of b"secret".
 IDENTITY = {"peerId": "1", "clusterHash": "2bb80d537b1da3e3"}

@@ -89,8 +89,17 @@ def open_session(leader: Leader, account: Account) -> Callable[..., Any]:
     return lambda number, to=leader, caller=WRITER: to.request(Commands(session_id, number, None, calls), caller)
 
 
-def test_retry_gets_first_result_from_next_leader() -> None:
-    leader = Leader(account := Account())
+@pytest.fixture
+def account() -> Account:
+    return Account()
+
+
+@pytest.fixture
+def leader(account: Account) -> Leader:
+    return Leader(account)
+
+
+def test_retry_gets_first_result_from_next_leader(leader: Leader, account: Account) -> None:
     first = (send := open_session(leader, account))(1)
     successor = Leader(account := Account(), leader.store)
     successor.apply(account.add, 10)
@@ -131,8 +140,7 @@ def test_evicts_least_recently_used_sessions() -> None:
     assert [send(1)[0] for send in sends] == [Status.OK] * 8 + [Status.SESSION_EXPIRED] * 2
 
 
-def test_skips_rest_of_batch_with_large_results() -> None:
-    leader = Leader(account := Account())
+def test_skips_rest_of_batch_with_large_results(leader: Leader, account: Account) -> None:
     batch = Commands(leader.request(OpenSession())[1], 1, None, [leader.invocation(account.dump, 600_000)] * 4)
     assert [result[:1] for result in leader.request(batch)[1]] == [RETURNED, RETURNED, SKIPPED, SKIPPED]
     assert account.balance == 2
@@ -149,8 +157,7 @@ def test_failure_in_series_affects_only_its_call() -> None:
     assert leader.services.invoker.status()["commands"]["Account.schedule"].items() >= {"calls": 6, "failed": 3}.items()
 
 
-def test_abort_in_series_affects_only_running_call() -> None:
-    leader = Leader(account := Account())
+def test_abort_in_series_affects_only_running_call(leader: Leader, account: Account) -> None:
     calls = [leader.invocation(account.add, amount) for amount in (1, 10, -100, 1000)]
     batch = Commands(leader.request(OpenSession())[1], 1, None, calls)
     leader.executor.inbox.append(PendingRequest(batch, Caller("", "test", KeyRole.PEER), None, print, 0))
@@ -164,8 +171,7 @@ def test_abort_in_series_affects_only_running_call() -> None:
     assert account.balance == 1011
 
 
-def test_expired_batch_is_skipped_unless_it_has_already_run() -> None:
-    leader = Leader(account := Account())
+def test_expired_batch_is_skipped_unless_it_has_already_run(leader: Leader, account: Account) -> None:
     _, session_id = leader.request(OpenSession(), WRITER)
     batches = [Commands(session_id, number, None, [leader.invocation(account.add, 1)]) for number in (1, 2)]
     _, first = leader.request(batches[0], WRITER)
@@ -201,8 +207,7 @@ def test_key_is_valid_until_its_ttl() -> None:
     assert leader.apply(account.add, 1, key="k") == 2
 
 
-def test_rejects_key_for_another_call() -> None:
-    leader = Leader(account := Account())
+def test_rejects_key_for_another_call(leader: Leader, account: Account) -> None:
     leader.apply(account.add, 1, key="k")
     for method, argument in ((account.add, 2), (account.add, True), (account.dump, 1)):
         with pytest.raises(IdempotencyKeyError, match="already used for another command or other arguments"):
@@ -227,8 +232,7 @@ def test_only_admins_have_separate_keys(first: Caller, second: Caller, runs: int
     assert account.balance == runs
 
 
-def test_failed_call_does_not_use_up_its_key() -> None:
-    leader = Leader(account := Account())
+def test_failed_call_does_not_use_up_its_key(leader: Leader, account: Account) -> None:
     with pytest.raises(ValueError, match="overdrawn"):
         leader.apply(account.add, -1, key="k")
     leader.apply(account.add, 5)
@@ -256,8 +260,7 @@ def test_keys_expire_in_chunks() -> None:
 # --- timers -----------------------------------------------------------------------------------------------------------
 
 
-def test_timers_fire_once_in_order_of_time_then_creation() -> None:
-    leader = Leader(account := Account())
+def test_timers_fire_once_in_order_of_time_then_creation(leader: Leader, account: Account) -> None:
     leader.apply(account.schedule, [3, 1, 3, -5, 2])
     leader.pass_time(1)
     successor = Leader(account := Account(), leader.store)
@@ -266,8 +269,7 @@ def test_timers_fire_once_in_order_of_time_then_creation() -> None:
     assert not any(space.length for name, space in successor.store.spaces.items() if name.startswith("#timers"))
 
 
-def test_cancel_reports_whether_timer_was_pending() -> None:
-    leader = Leader(account := Account())
+def test_cancel_reports_whether_timer_was_pending(leader: Leader, account: Account) -> None:
     leader.apply(account.schedule, [0, 1])
     with pytest.raises(RuntimeError, match="only be cancelled in a command"):
         account.timers[1].cancel()
@@ -276,8 +278,7 @@ def test_cancel_reports_whether_timer_was_pending() -> None:
     assert account.fired == [0]
 
 
-def test_timer_cancels_another_that_is_already_due() -> None:
-    leader = Leader(account := Account())
+def test_timer_cancels_another_that_is_already_due(leader: Leader, account: Account) -> None:
     leader.apply(account.add, 1)
     leader.apply(account.schedule, [1, 1, 1, 1])
     leader.pass_time(1)
@@ -290,8 +291,7 @@ def test_rejects_invalid_delay(delay: object) -> None:
         Leader(account := Account()).apply(account.add_later, delay, 1)
 
 
-def test_due_timers_run_in_chunks() -> None:
-    leader = Leader(account := Account())
+def test_due_timers_run_in_chunks(leader: Leader, account: Account) -> None:
     leader.apply(account.schedule, [1] * 600)
     leader.proposals.clear()
     leader.pass_time(1)
@@ -314,8 +314,7 @@ def test_failing_timer_backs_off_and_blocks_no_other(caplog: pytest.LogCaptureFi
     assert (account.balance, leader.store.space(timers.RETRYING).length) == (2, 0)
 
 
-def test_endless_timers_leave_time_for_other_work() -> None:
-    leader = Leader(account := Account())
+def test_endless_timers_leave_time_for_other_work(leader: Leader, account: Account) -> None:
     for _ in range(50):
         leader.apply(account.add_later, 1, -5)
     leader.apply(account.add_later, 2, 1)
@@ -334,8 +333,7 @@ def test_endless_timers_leave_time_for_other_work() -> None:
     assert next(step for step in steps if isinstance(step, TimedCall)).timeout == 5
 
 
-def test_endless_timers_end_although_most_attempts_get_the_short_timeout() -> None:
-    leader = Leader(account := Account())
+def test_endless_timers_end_although_most_attempts_get_the_short_timeout(leader: Leader, account: Account) -> None:
     for _ in range(50):
         leader.apply(account.add_later, 1, -5)
     steps, outcome, end_us = leader.executor.steps(), None, leader.wall_us + 1200_000_000
@@ -430,8 +428,7 @@ def test_aborted_command_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixtu
     assert (outcome.record, status["commands"]["Large.work"]["aborted"]) == (b"", 1)
 
 
-def test_command_leaves_nothing_for_the_garbage_collector() -> None:
-    leader = Leader(account := Account())
+def test_command_leaves_nothing_for_the_garbage_collector(leader: Leader, account: Account) -> None:
     gc.collect()
     gc.disable()
     try:

@@ -15,18 +15,12 @@ from typing import Any
 
 import pytest
 
+from support.local_cluster import wait_for
 from support.process import run_program
 from zmqraft.replicated.leader.worker import Aborted, Steps, ThreadWorker, TimedCall
 
 TIMEOUT = 60
 LIMIT = 10_000
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
 
 
 class Runner:
@@ -79,7 +73,7 @@ def runner() -> Iterator[Runner]:
     yield (runner := Runner())
     runner.unblock()
     runner.worker.stop()
-    wait_until(lambda: runner.worker.check(0) is None)
+    wait_for(lambda: runner.worker.check(0) is None, "the worker to be idle")
     assert runner.outcomes.empty()
 
 
@@ -100,7 +94,7 @@ def test_endless_loop_is_interrupted(runner: Runner) -> None:
     aborted = runner.outcome()
     assert "in spin" in aborted.stack.splitlines()[0]
     assert runner.outcome() == "next"
-    wait_until(lambda: runner.worker.check(0) and not runner.worker.abandoned_count)
+    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
 
 
 def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> None:
@@ -108,7 +102,7 @@ def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> N
     assert isinstance(runner.outcome(), Aborted)
     assert (runner.outcome(), runner.worker.abandoned_count) == ("next", 1)
     runner.unblock()
-    wait_until(lambda: runner.worker.check(0) and not runner.worker.abandoned_count)
+    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
 
 
 TRACED_PROGRAM = """

@@ -11,7 +11,7 @@ import pytest
 
 from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, expire_request_ids, fill, make_entry, open_log, ranges, read_all
+from support.logs import batch_of, compact_to, expire_request_ids, fill, make_entry, open_log, ranges, read_all
 from support.zmq_raft_files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
@@ -46,9 +46,7 @@ def logs(request: pytest.FixtureRequest) -> Iterator[Logs]:
 
 def compact(log: LogBase, index: int, data: bytes = b"state", context: SnapshotContext | None = None) -> None:
     context = context or SnapshotContext(PEERS, 1, log.packed_requests(index))
-    snapshot = log.begin_snapshot(index, context)([data])
-    log.begin_compaction(snapshot)()
-    log.compact(snapshot)
+    compact_to(log, index, context, data)
 
 
 def test_state_machine_failure_leaves_log_unchanged(logs: Logs) -> None:
@@ -217,9 +215,7 @@ def test_prunes_only_after_request_ids_expire() -> None:
     log.close()
 
 
-def test_interrupted_prune_leaves_no_gap() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_interrupted_prune_leaves_no_gap(disk: ProbeFileSystem, log: FileLog) -> None:
     fill(log, 40)
     compact(log, 30)
     expire_request_ids(log, START + 1000)
@@ -238,9 +234,8 @@ def test_interrupted_prune_leaves_no_gap() -> None:
 
 
 @pytest.mark.parametrize("number", range(20))
-def test_io_error_at_each_compaction_step(number: int) -> None:
+def test_io_error_at_each_compaction_step(number: int, disk: ProbeFileSystem) -> None:
     """A failure before the snapshot is activated leaves the log usable. A later one stops all writes."""
-    disk = ProbeFileSystem(SimulatedDisk())
     log = open_log(disk)
     fill(log, 20)
     disk.fail_at = len(disk.events) + number
@@ -300,9 +295,7 @@ def test_discards_invalid_pending_snapshot(caplog: pytest.LogCaptureFixture, tmp
     log.close()
 
 
-def test_old_snapshot_closes_with_last_reader() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_old_snapshot_closes_with_last_reader(disk: ProbeFileSystem, log: FileLog) -> None:
     fill(log, 20)
     compact(log, 5, b"old")
     old = log.snapshot
@@ -318,9 +311,8 @@ def test_old_snapshot_closes_with_last_reader() -> None:
 # --- large snapshots --------------------------------------------------------------------------------------------------
 
 
-def test_snapshot_syncs_are_bounded() -> None:
+def test_snapshot_syncs_are_bounded(disk: ProbeFileSystem) -> None:
     """Otherwise, syncing another file could take as long as writing a whole snapshot."""
-    disk = ProbeFileSystem(SimulatedDisk())
     data = bytes(range(256)) * 4096 * 5
     snapshot = SnapshotFile.create("/snap", 1, 1, [data, b"", memoryview(b"end")], fs=disk)  # type: ignore[list-item]
     unsynced = 0

@@ -38,10 +38,8 @@ NEW = "/data/log.new"
 
 
 @pytest.mark.parametrize("count", [3, 7])
-def test_deleted_log_rejects_writes(count: int) -> None:
+def test_deleted_log_rejects_writes(count: int, disk: ProbeFileSystem, log: FileLog) -> None:
     """The log must notice this even if the next entry begins a new file, whose directories would be created again."""
-    disk = SimulatedDisk()
-    log = open_log(disk)
     log.append(batch(1, count))
     log.sync()
     remove_tree(disk, "/data/log")
@@ -172,8 +170,7 @@ def test_read_stops_at_file_boundary() -> None:
     assert [log.read(first, 30, 10_000).last_index for first in (1, 7, 8, 24)] == [7, 7, 15, 30]
 
 
-def test_limits_open_files() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_limits_open_files(disk: ProbeFileSystem) -> None:
     log = open_log(disk, open_files_max=4)
     log.append(batch(1, 200))
     log.sync()
@@ -193,8 +190,7 @@ def test_limits_open_files() -> None:
 # --- the order of writes and syncs -----------------------------------------------------------------------------------
 
 
-def test_new_log_syncs_every_directory() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_new_log_syncs_every_directory(disk: ProbeFileSystem) -> None:
     open_log(disk)
     created = disk.calls()
     for path in ("/data", "/data/log", "/data/log/00000", "/data/log/00000/00", DIRECTORY):
@@ -208,9 +204,7 @@ def test_new_log_syncs_every_directory() -> None:
     assert set(created[renamed + 3 :]) == {("pwrite", NEW), ("fdatasync", NEW)}
 
 
-def test_append_write_order() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_append_write_order(disk: ProbeFileSystem, log: FileLog) -> None:
     del disk.events[:]
     whole = batch(1, 3)
     log.append(whole)
@@ -234,9 +228,7 @@ def marks(disk: ProbeFileSystem) -> list[list[int]]:
     return [[byte & 3 for byte in checksums[::4]] for checksums in writes[1::3]]
 
 
-def test_marks_first_entry_of_sync_group() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_marks_first_entry_of_sync_group(disk: ProbeFileSystem, log: FileLog) -> None:
     del disk.events[:]
     log.append(batch(1, 2))
     log.append(batch(3, 3))
@@ -254,8 +246,7 @@ def test_marks_first_entry_of_sync_group() -> None:
     assert marks(disk) == [[1, 0], [2, 0]]
 
 
-def test_close_releases_preallocated_space() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_close_releases_preallocated_space(disk: ProbeFileSystem) -> None:
     log = open_log(disk, allocation_size=4096)
     log.append(batch(1, 9))
     log.sync()
@@ -268,8 +259,7 @@ def test_close_releases_preallocated_space() -> None:
     assert disk.size(disk.open(file(8))) == header + 8 + 2 * 24
 
 
-def test_prepare_extends_allocation() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_prepare_extends_allocation(disk: ProbeFileSystem) -> None:
     log = open_log(disk, allocation_size=400, capacity=64)
     assert not log.needs_preallocation
     log.append(batch(1, 2))
@@ -283,8 +273,7 @@ def test_prepare_extends_allocation() -> None:
     log.close()
 
 
-def test_writer_releases_partial_background_allocation() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_writer_releases_partial_background_allocation(disk: ProbeFileSystem) -> None:
     log = open_log(disk, allocation_size=400, capacity=64)
     log.append(batch(1, 2))
     disk.error = lambda: OSError(errno.ENOSPC, "no space")
@@ -305,8 +294,7 @@ def test_writer_releases_partial_background_allocation() -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EOPNOTSUPP])
-def test_files_grow_without_preallocation(code: int) -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_files_grow_without_preallocation(code: int, disk: ProbeFileSystem) -> None:
     disk.error = lambda: OSError(code, "no space")
     disk.fail_call = "allocate"
     log = open_log(disk)
@@ -324,9 +312,7 @@ def test_files_grow_without_preallocation(code: int) -> None:
     log.close()
 
 
-def test_file_is_durable_before_rollover() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_file_is_durable_before_rollover(disk: ProbeFileSystem, log: FileLog) -> None:
     del disk.events[:]
     log.append(batch(1, 10))
     log.sync()
@@ -354,9 +340,7 @@ def truncated(path: str) -> list[tuple[str, str]]:
     return [write, sync, write, sync, write, ("truncate", path), write, sync]
 
 
-def test_truncation_write_order() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_truncation_write_order(disk: ProbeFileSystem, log: FileLog) -> None:
     log.append(batch(1, 20))
     log.sync()
     log.close()
@@ -380,8 +364,7 @@ def test_truncation_write_order() -> None:
     assert read_all(log) == entries(1, 5) + entries(6, 10, 2)
 
 
-def test_newest_file_stays_open() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_newest_file_stays_open(disk: ProbeFileSystem) -> None:
     log = open_log(disk, open_files_max=2)
     log.append(batch(1, 60))
     log.sync()
@@ -395,9 +378,7 @@ def test_newest_file_stays_open() -> None:
     assert disk.calls()[-1] == ("fdatasync", file(16))
 
 
-def test_full_truncation_keeps_empty_first_file() -> None:
-    disk = SimulatedDisk()
-    log = open_log(disk)
+def test_full_truncation_keeps_empty_first_file(disk: ProbeFileSystem, log: FileLog) -> None:
     log.append(batch(1, 20))
     log.truncate_after(0)
     assert ranges(log) == [(1, 0)]
@@ -465,9 +446,7 @@ def test_io_error_is_permanent() -> None:
     assert number > 40
 
 
-def test_interrupt_during_write_is_permanent() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_interrupt_during_write_is_permanent(disk: ProbeFileSystem, log: FileLog) -> None:
     disk.fail_at = len(disk.events) + 1
     disk.error = KeyboardInterrupt
     with pytest.raises(KeyboardInterrupt):
@@ -477,9 +456,7 @@ def test_interrupt_during_write_is_permanent() -> None:
         log.sync()
 
 
-def test_closed_log_rejects_io() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_closed_log_rejects_io(disk: ProbeFileSystem, log: FileLog) -> None:
     log.append(batch(1, 3))
     log.close()
     assert not disk.open_paths
@@ -501,8 +478,7 @@ def test_unusable_paths(tmp_path: Path, where: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_permission_denied() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
+def test_permission_denied(disk: ProbeFileSystem) -> None:
     disk.fail_at = 0
     disk.error = lambda: PermissionError(errno.EACCES, "Permission denied", "/data")
     with pytest.raises(StorageError, match="cannot open the log /data/log: Permission denied: /data"):

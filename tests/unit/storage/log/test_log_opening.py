@@ -36,6 +36,13 @@ def set_slot(path: Path, position: int, value: int) -> None:
     patch(path, TABLE + 4 * position, value.to_bytes(4, "little"))
 
 
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    """The last index file of a log in ``tmp_path``, with the entries 8 to 12 and no checksums."""
+    make_plain_log(tmp_path, 12)
+    return file(tmp_path, 8)
+
+
 # --- an incomplete newest file ----------------------------------------------------------------------------------------
 
 
@@ -105,9 +112,7 @@ def test_trims_entries_beyond_eof(tmp_path: Path, last: int, missing: int, caplo
 
 
 @pytest.mark.parametrize("cut", [1, 12, 23])
-def test_rejects_ambiguous_partial_last_entry(tmp_path: Path, cut: int) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_rejects_ambiguous_partial_last_entry(tmp_path: Path, cut: int, path: Path) -> None:
     content = path.read_bytes()
     path.write_bytes(content[:-cut])
     assert_corrupt(
@@ -116,16 +121,12 @@ def test_rejects_ambiguous_partial_last_entry(tmp_path: Path, cut: int) -> None:
 
 
 @pytest.mark.parametrize("cut", [25, 36, 47])
-def test_trims_multiple_partial_entries(tmp_path: Path, cut: int) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_trims_multiple_partial_entries(tmp_path: Path, cut: int, path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-cut])
     assert_opens(tmp_path, entries(1, 10))
 
 
-def test_corrupt_last_offset_removes_no_entry(tmp_path: Path) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_corrupt_last_offset_removes_no_entry(tmp_path: Path, path: Path) -> None:
     for bit in range(0, 32, 3):
         copy = tmp_path / f"bit{bit}"
         shutil.copytree(tmp_path / "log", copy / "log")
@@ -155,9 +156,7 @@ def test_removes_all_zero_tail_entries(tmp_path: Path, zeroed: int, caplog: pyte
     assert f"removing entries {12 - zeroed + 1} to 12" in caplog.text
 
 
-def test_rejects_zeros_before_valid_entries(tmp_path: Path) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_rejects_zeros_before_valid_entries(tmp_path: Path, path: Path) -> None:
     offset = len(path.read_bytes()) - 48
     patch(path, offset, bytes(24))
     assert_corrupt(tmp_path, f"entry 11 at offset {offset} has term 0, below term 1")
@@ -202,9 +201,7 @@ def test_keeps_empty_next_file(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 # --- fatal corruption -------------------------------------------------------------------------------------------------
 
 
-def test_rejects_unordered_offsets(tmp_path: Path) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_rejects_unordered_offsets(tmp_path: Path, path: Path) -> None:
     set_slot(path, 2, slot(path, 1))
     assert_corrupt(tmp_path, str(path), "offset 48 of entry 10, stored at 32, does not exceed the previous offset, 48")
 
@@ -249,9 +246,7 @@ def test_rejects_decreasing_term(tmp_path: Path) -> None:
     assert_corrupt(tmp_path, str(path), f"entry 9 at offset {offset} has term 3, below term 5")
 
 
-def test_rejects_unknown_entry_type(tmp_path: Path) -> None:
-    make_plain_log(tmp_path, 12)
-    path = file(tmp_path, 8)
+def test_rejects_unknown_entry_type(tmp_path: Path, path: Path) -> None:
     offset = path.read_bytes().index(b"ITMZ") + 8 + 24
     patch(path, offset + 12, b"\7")
     assert_corrupt(tmp_path, str(path), f"entry 9 at offset {offset}: ")

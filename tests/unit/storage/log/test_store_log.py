@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.entries import batch_of, expire_request_ids, make_entry, read_all
+from support.logs import batch_of, compact_to, expire_request_ids, make_entry, read_all
 from support.process import PYTHON, run_process
 from support.sqlite_stores import SqliteLog, SqliteLogWithSnapshots, SqliteSnapshots
 from zmqraft.api import LogBase, LogStore, SnapshotContext, SnapshotStore
@@ -179,9 +179,7 @@ def write(log: LogBase, first: int, last: int, term: int = 1) -> None:
 
 
 def compact(log: LogBase, index: int, data: bytes) -> None:
-    snapshot = log.begin_snapshot(index, SnapshotContext(request_ids=log.packed_requests(index)))([data])
-    log.begin_compaction(snapshot)()
-    log.compact(snapshot)
+    compact_to(log, index, SnapshotContext(request_ids=log.packed_requests(index)), data)
 
 
 def prune(log: LogBase) -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from simulator.disk import SimulatedDisk
 from support.crash_scenarios import SETTINGS, open_log, open_state
-from support.logs import batch_of, read_all, request_id_at
+from support.logs import batch_of, compact_to, read_all, request_id_at
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.protocol import EntryType, LogEntry
@@ -74,9 +74,7 @@ def make_disk(*, is_closed: bool) -> SimulatedDisk:
         log.append(batch_of(*ENTRIES[first : first + GROUP_SIZE]))
         log.sync()
     context = SnapshotContext(SETTINGS.peer_urls, 0, log.packed_requests(SNAPSHOT_INDEX))
-    snapshot = log.begin_snapshot(SNAPSHOT_INDEX, context)([SNAPSHOT_DATA])
-    log.begin_compaction(snapshot)()
-    log.compact(snapshot)
+    compact_to(log, SNAPSHOT_INDEX, context, SNAPSHOT_DATA)
     if is_closed:
         log.close()
     return disk.crash()

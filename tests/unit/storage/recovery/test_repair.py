@@ -8,7 +8,7 @@ import pytest
 
 from simulator.disk import SimulatedDisk
 from support.crash_scenarios import open_log, open_repaired
-from support.logs import make_entry, random_entry, read_all
+from support.logs import compact_to, make_entry, random_entry, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.errors import CorruptionError
@@ -128,9 +128,7 @@ def test_skips_corruption_below_snapshot(closed: bool, caplog: pytest.LogCapture
     """
     intact, entries = make_log(closed=closed)
     log = open_log(intact, 32)
-    snapshot = log.begin_snapshot(40, SnapshotContext(request_ids=log.packed_requests(40)))([b"state"])
-    log.begin_compaction(snapshot)()
-    log.compact(snapshot)
+    compact_to(log, 40, SnapshotContext(request_ids=log.packed_requests(40)), b"state")
     log.close()
     for indexes in ((1,), (31,), (32,), (39,), (5, 6, 7, 20), range(1, 40), (40,)):
         disk = intact.crash()

@@ -29,9 +29,7 @@ def names(disk: SimulatedDisk | ProbeFileSystem) -> list[str]:
     return [name for name in disk.listdir("/data") if not name.startswith("snap-")]
 
 
-def test_archives_replaced_log_and_snapshot() -> None:
-    disk = SimulatedDisk()
-    log = open_log(disk)
+def test_archives_replaced_log_and_snapshot(disk: ProbeFileSystem, log: FileLog) -> None:
     fill(log, 20)
     before = log.snapshot
     log.install(receive(log, 30))
@@ -61,9 +59,7 @@ def test_keeps_newest_archived_logs() -> None:
     log.close()
 
 
-def test_closes_files_of_replaced_log() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_closes_files_of_replaced_log(disk: ProbeFileSystem, log: FileLog) -> None:
     fill(log, 60)
     log.preallocate()
     read_all(log)
@@ -76,10 +72,8 @@ def test_closes_files_of_replaced_log() -> None:
 
 
 @pytest.mark.parametrize("number", range(40))
-def test_io_error_at_each_install_step(number: int) -> None:
+def test_io_error_at_each_install_step(number: int, disk: ProbeFileSystem, log: FileLog) -> None:
     """A failure before the snapshot is complete leaves the log usable. A later one stops all writes."""
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
     fill(log, 20)
     before = read_all(log)
     disk.fail_at = len(disk.events) + number
@@ -110,9 +104,7 @@ def test_io_error_at_each_install_step(number: int) -> None:
     log.close()
 
 
-def test_full_disk_while_receiving_keeps_log_usable() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_full_disk_while_receiving_keeps_log_usable(disk: ProbeFileSystem, log: FileLog) -> None:
     fill(log, 20)
     receiver = log.begin_receive(30, 2, 100, CONTEXT)
     disk.fail_call = "pwrite"
@@ -146,9 +138,7 @@ def test_open_removes_partial_snapshots() -> None:
         log.begin_receive(31, 2, 9, CONTEXT)
 
 
-def test_received_data_is_synced_incrementally() -> None:
-    disk = ProbeFileSystem(SimulatedDisk())
-    log = open_log(disk)
+def test_received_data_is_synced_incrementally(disk: ProbeFileSystem, log: FileLog) -> None:
     data = Random(1).randbytes(3 << 20)
     receiver = log.begin_receive(30, 2, len(data), CONTEXT)
     for at in range(0, len(data), 1 << 16):
