@@ -14,7 +14,7 @@ for name in "${selected[@]}"; do
   fi
   enabled[$name]=1
   case $name in
-    style | types | packages | simulator | arm64 | macos) ;;
+    style | types | packages | simulator | wheel | arm64 | macos) ;;
     *) enabled[system_packages]=1 ;;
   esac
 done
@@ -99,6 +99,9 @@ test_fallbacks() {
     tests/simulation/{engine/test_commit_loop,test_objects,test_transcripts}.py \
     tests/integration/{server/test_backpressure,server/test_conversations,replicated/recipes/test_key_value}.py
 }
+
+# install_in NAME ARGUMENT...: install a package in a new environment, with only its runtime dependencies.
+install_in() { python -m venv --without-pip "$1" && pip --python "$1/bin/python" install --no-compile "${@:2}"; }
 
 simulate() { python -m tests.simulator --first-seed "$ZMQRAFT_FIRST_SEED" --jobs 2 "$@"; }
 
