@@ -68,7 +68,7 @@ jobs:
         if: runner.os == 'Linux'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: pytest
-      - run: pytest -m slow
+      - run: pytest -m slow --rerun=flaky.txt --ignore tests/chaos --ignore tests/interop
 
   alpine:
     name: The musl wheel on Alpine

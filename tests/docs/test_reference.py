@@ -69,7 +69,6 @@ def test_asyncio_classes_list_the_members_of_their_counterparts() -> None:
     assert missing == set()
 
 
-@pytest.mark.quick
 def test_public_api_is_as_recorded() -> None:
     module = "tests.support.public_api"
     path = "tests/docs/public_api.txt"

@@ -54,6 +54,7 @@ def lines_of(name: str, text: bytes) -> dict[str, bytes]:
     return {f"{name}: {key.decode()!r}": value for key, _, value in pairs}
 
 
+@pytest.mark.quick("pure")
 def test_encoders_write_the_golden_bytes(build: str, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ZMQRAFT_")}
     environment["ZMQRAFT_NO_EXTENSIONS" if build == PURE else "ZMQRAFT_REQUIRE_EXTENSIONS"] = "1"

@@ -23,6 +23,7 @@ def pytest_configure(config):
 """
 _TEST = """
 import os, pathlib, pytest
+from subprocess import run
 
 @pytest.mark.slow
 def test_fails_once():
@@ -37,7 +38,8 @@ def test_fails_once():
     ("folder", "failure", "passes"),
     [
         ("integration", "raise TimeoutError('the first time')", True),
-        ("integration", "assert total == 2", False),
+        ("integration", "assert total is None", False),
+        ("integration", "assert run(['sh', '-c', 'kill -ABRT $$']).returncode == 0", False),
         ("integration", "print('replicas have diverged'); raise TimeoutError", False),
         ("integration", "os._exit(1)", False),
         ("integration", "os.remove('has run'); raise TimeoutError", False),

@@ -205,6 +205,7 @@ def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
     return attempts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "expected"), [(1.5, ([1], [])), (3.0, ([], [2])), (100.0, ([], [2]))], ids=["brief", "slow", "frozen"]
 )

@@ -76,6 +76,7 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
         check(seed, workload)
 
 
+@pytest.mark.slow
 def test_process_starts_while_only_member_is_corrupted() -> None:
     result = run_seed(996521423, workload=OBJECTS)
     assert result.violation is None, result.message

@@ -139,10 +139,7 @@ class EmbeddedCluster(contextlib.ExitStack):
         return peer
 
     def _steady_rafts(self) -> list[Any]:
-        """Return the Raft peer of each id. That of a standby worker starts late, so prefer the one that runs."""
-        rafts = [raft for peer in self._steady_peers if (raft := peer._node.peer) is not None]
-        rafts.sort(key=lambda raft: raft.state not in ("closed", "failed"))
-        return [*{raft.id: raft for raft in rafts}.values()]
+        return [raft for peer in self._steady_peers if (raft := peer._node.peer) is not None]
 
     def start(self, create: Callable[[], Any] = Shop, ids: str = "", *, wait: bool = True, **options: Any) -> Any:
         """Start or restart peers, by default all. Return the first one and its objects."""

@@ -25,6 +25,11 @@ PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied")
 
 #: The line that a peer with objects logs on its first start.
 NEW_CLUSTER_WARNING = re.compile(r"^\w+: (?:created a new, empty cluster|for development only).*\n", re.MULTILINE)
+#: Signs of a crash, of damaged data, or of an exception in one of our threads, in an error or in any output.
+ALARMING = re.compile(
+    r"diverged|InvariantError|stopped by an|Exception in thread|UnhandledThread|Fatal Python error|Assertion failed:"
+    r"|(assert|returncode=|status) ?-(6|7|11)\b"
+)
 
 #: Changes to the environment of a child process. None removes a variable.
 Env = Mapping[str, str | None] | None
@@ -123,7 +128,11 @@ class Process(subprocess.Popen[bytes]):
         if self.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 self.stdin.close()
-        return self.finish()
+        status = self.finish()
+        # The test may fail with a mere timeout, so show the cause, which also prevents a rerun.
+        for line in filter(ALARMING.search, [*self.log, f"exit status {status}"]):
+            print(f"process {self.pid}: {line}")
+        return status
 
     def _on_output(self, line: str) -> None:
         self.output.append(line)

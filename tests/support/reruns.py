@@ -5,32 +5,39 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import traceback
 from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
+from support.process import ALARMING
+
 _RERUN_PATHS = ("tests/integration/", "tests/docs/")
-_NEVER_RERUN_PATHS = ("tests/integration/faults/", "tests/integration/server/test_contract.py")
-#: Signs of a crash, of damaged data, or of an exception in one of our threads, in an error or in the output.
-_ALARMING = re.compile(
-    r"diverged|InvariantError|acknowledged but|unexpected error|Exception in thread|UnhandledThread"
-    r"|Fatal Python error|Assertion failed:|SIG(ABRT|SEGV)|(returncode|status)\W+-(6|11)\b"
-)
-#: An assertion that compares values can show a lost, repeated or stale update.
-_COMPARISON = re.compile(r"assert .* (==|>=|<=|>|<) ", re.DOTALL)
-#: Exit statuses and leadership say nothing about data.
-_HARMLESS_OPERAND = re.compile(r"returncode|\.(stop|wait|poll)\(\)|\.state\b|\bterm\b|leader_id")
+#: The tests that inject faults, and the contract of the log layer.
+_NEVER_RERUN = re.compile(r"/faults/|test_contract\.py|test_failover\.py|kill")
+#: Most assertions can show a lost, repeated or stale update. These are only about leadership or an exit status.
+_HARMLESS = re.compile(r"""assert \S+(\.state [!=]= "\w+"|\.(leader_id|term|returncode) [!=]= [\w.]+)(,.*)?""")
 
 
-def may_rerun(item: pytest.Item, error: pytest.ExceptionInfo[BaseException], output: str) -> bool:
-    """Return whether a failure can be the fault of a busy machine, and shows no fault that matters more."""
-    if not item.nodeid.startswith(_RERUN_PATHS) or item.nodeid.startswith(_NEVER_RERUN_PATHS):
+def _is_harmless(item: pytest.Item, error: pytest.ExceptionInfo[BaseException]) -> bool:
+    """Return whether a failure can be the fault of a busy machine, and says nothing about data."""
+    if not error.errisinstance((AssertionError, pytest.fail.Exception)):
+        return True
+    own_entries = [entry for entry in error.traceback if entry.path == item.path] or error.traceback
+    statement = str(own_entries[-1].statement).strip()
+    if re.match(r"timed out|did not get", str(error.value)):
+        return not re.search(r" (==|>=|in|is) ", statement)  # Unless it has waited for a value.
+    return bool(_HARMLESS.fullmatch(statement))
+
+
+def _forbids_rerun(item: pytest.Item, error: pytest.ExceptionInfo[BaseException] | None, output: str) -> bool:
+    is_eligible = item.nodeid.startswith(_RERUN_PATHS) and item.get_closest_marker("slow")
+    if not is_eligible or _NEVER_RERUN.search(item.nodeid) or ALARMING.search(output):
+        return True
+    if error is None:
         return False
-    if not item.get_closest_marker("slow") or _ALARMING.search(error.exconly() + output):
-        return False
-    statement = str(error.traceback[-1].statement) if error.errisinstance(AssertionError) else ""
-    return not _COMPARISON.search(statement) or bool(_HARMLESS_OPERAND.search(statement))
+    return bool(ALARMING.search("".join(traceback.format_exception(error.value)))) or not _is_harmless(item, error)
 
 
 class Reruns:
@@ -39,28 +46,31 @@ class Reruns:
     def __init__(self, listing: Path) -> None:
         self._listing = listing
         self._failures: list[pytest.TestReport] = []
+        self._forbidden_ids: set[str] = set()
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_makereport(
         self, item: pytest.Item, call: pytest.CallInfo[None]
     ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
-        if report.failed and call.excinfo is not None:
-            output = "".join(text for _, text in report.sections)
-            report.may_rerun = may_rerun(item, call.excinfo, output)  # xdist passes it on.
+        # This runs for the teardown too, in which a child process may turn out to have crashed.
+        output = "".join(text for _, text in report.sections)
+        report.forbids_rerun = _forbids_rerun(item, call.excinfo if report.failed else None, output)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             self._failures.append(report)
+        # xdist passes the attribute on, except if a worker has crashed.
+        if getattr(report, "forbids_rerun", True):
+            self._forbidden_ids.add(report.nodeid)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtestloop(self, session: pytest.Session) -> Generator[None, object, object]:
         result = yield
         config = session.config
         is_worker = hasattr(config, "workerinput")
-        # The report of a crashed worker lacks the attribute.
-        rerunnable = [report for report in self._failures if getattr(report, "may_rerun", False)]
+        rerunnable = [report for report in self._failures if report.nodeid not in self._forbidden_ids]
         if is_worker or not rerunnable or len(rerunnable) != session.testsfailed:
             return result
         node_ids = dict.fromkeys(report.nodeid for report in rerunnable)

@@ -45,6 +45,7 @@ def test_handles_deep_nesting_and_huge_integers() -> None:
     assert "int" in shown(10**5000)
 
 
+@pytest.mark.slow
 def test_no_remedy_deletes_a_data_directory() -> None:
     """A diagnosis may be wrong, so messages and docs only ever advise moving data away."""
     root = Path(__file__).parents[2]

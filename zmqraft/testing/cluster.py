@@ -12,7 +12,7 @@ import string
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
@@ -30,7 +30,7 @@ from zmqraft.server.host.results import ResultCache
 from zmqraft.server.monitor.source import catch_up_error
 from zmqraft.server.runtime.parts import machine_factory, make_state_machine, open_log, open_persistence
 from zmqraft.server.runtime.peer import ZmqRaft, local_updates_of, peer_from_factories, threads_of
-from zmqraft.testing.elections import STEADY_TIMEOUTS, repeated, start_elections
+from zmqraft.testing.elections import STEADY_TIMEOUTS, repeated, running_peers, start_elections
 from zmqraft.testing.hangs import HangDetector
 from zmqraft.testing.machines import Factory, background_loop, check_factory
 
@@ -68,8 +68,9 @@ class LocalCluster:
     apply an update that reveals the whole state. There are no partitions and no disk faults.
 
     A busy machine causes no elections, because the election timeout is 10 seconds. Yet the cluster starts and fails
-    over within about a second, because it starts an election whenever nobody leads. If ``settings`` has election
-    timeouts, only those start elections.
+    over within about a second, because it starts an election whenever nobody leads. But a leader needs 12 seconds
+    to notice the loss of its quorum, or to give up a transfer. To test that, put election timeouts into ``settings``,
+    which turns all of this off.
 
     Once a failure of a peer, such as an exception in ``apply``, leaves no majority, the calls of all clients and peers
     in this process raise `~zmqraft.errors.PeerFailedError` with that cause. After a `crash`, they wait for a `restart`.
@@ -144,7 +145,7 @@ class LocalCluster:
                 self._start(peer_id)
             stack.enter_context(repeated(self._fail_futile_calls, "zmqraft test failures"))
             if is_steady:
-                stack.enter_context(start_elections(lambda: [*self.peers.values()]))
+                stack.enter_context(start_elections(lambda: [*self.peers.values(), *running_peers(self._urls())]))
             self.wait_applied()
             self._resources = stack.pop_all()
         return self
@@ -209,7 +210,6 @@ class LocalCluster:
         self._crashed.discard(peer_id)
         if self._has_majority():
             self.wait_applied()
-        self._check_failures()
         return self.peers[peer_id]
 
     def wait_applied(self) -> None:
@@ -266,7 +266,13 @@ class LocalCluster:
     def _fatal_failure(self) -> ZmqRaft | None:
         """Return a peer that has failed by itself, if no majority is left."""
         failed = self._failed_peers()
-        return failed[0] if failed and not self._has_majority() else None
+        # The test may have replaced or added peers by itself.
+        if not failed or _is_majority(_members_among(running_peers(self._urls()))):
+            return None
+        return failed[0]
+
+    def _urls(self) -> set[str]:
+        return {peer.url for peer in self.peers.values()}
 
     def _fail_futile_calls(self) -> None:
         """Spare callers their timeouts. An application under test creates its own clients, so find them by URL."""
@@ -279,27 +285,18 @@ class LocalCluster:
                 error.__cause__ = peer.error
                 session.fail_pending(error)
 
-        urls = {peer.url for peer in self.peers.values()}
+        urls = self._urls()
         for requester in open_requesters():
             if requester.session.request_count and not urls.isdisjoint(requester.session.peer_urls):
                 requester.driver.post(partial(fail, requester.session))
 
-    def _members(self) -> list[ZmqRaft]:
-        """Return the running peers that have not been removed."""
-        running = [peer for peer in self.peers.values() if peer.state not in ("closed", "failed")]
-        if not running:
-            return []
-        newest = max(running, key=lambda peer: peer.commit_index)
-        return [peer for peer in running if peer.id in newest.peers]
-
     def _running_members(self) -> list[ZmqRaft]:
-        """Return the `_members`. Raises AssertionError if a peer has failed by itself."""
+        """Return the running peers that have not been removed. Raises AssertionError if one has failed by itself."""
         self._check_failures()
-        return self._members()
+        return _members_among(self.peers.values())
 
     def _has_majority(self) -> bool:
-        members = self._members()
-        return any(len(members) > len(peer.peers) / 2 for peer in members)
+        return _is_majority(self._running_members())
 
     def _agreed_leader(self) -> ZmqRaft | None:
         members = self._running_members()
@@ -333,6 +330,19 @@ class LocalCluster:
         for peer_id, ranges in alarms:
             if ranges:
                 raise AssertionError(f"the replicas have diverged: {peer_id} has an alarm about {ranges}")
+
+
+def _members_among(peers: Iterable[ZmqRaft]) -> list[ZmqRaft]:
+    """Return the peers that are running, and have not been removed."""
+    running = [peer for peer in peers if peer.state not in ("closed", "failed")]
+    if not running:
+        return []
+    newest = max(running, key=lambda peer: peer.commit_index)
+    return [peer for peer in running if peer.id in newest.peers]
+
+
+def _is_majority(members: list[ZmqRaft]) -> bool:
+    return any(len(members) > len(peer.peers) / 2 for peer in members)
 
 
 def _begin_close(peer: ZmqRaft) -> threading.Thread:

@@ -10,12 +10,12 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
 from zmqraft.errors import ClosedError
-from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.runtime.peer import RUNNING_PEERS, ZmqRaft
 
 #: The election timeouts of a steady cluster, as keys of the configuration file, in milliseconds.
 STEADY_TIMEOUTS: Final = {"electionTimeoutMin": 10_000, "electionTimeoutMax": 12_000}
@@ -27,12 +27,18 @@ _FIRST_DELAY: Final = 0.05
 _VOTING_TIME: Final = 1.0
 
 
-def start_elections(get_peers: Callable[[], Sequence[ZmqRaft]]) -> contextlib.AbstractContextManager[None]:
+def start_elections(get_peers: Callable[[], Iterable[ZmqRaft]]) -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which an election starts whenever nobody leads.
 
-    ``get_peers`` is called in other threads. It returns the latest peer of each id, whether it is running or not.
+    ``get_peers`` is called in other threads, and may also return peers that have stopped.
     """
     return repeated(_Elector(get_peers).check, "zmqraft test elections")
+
+
+def running_peers(urls: Iterable[str]) -> list[ZmqRaft]:
+    """Return the peers in this process whose settings list one of these URLs, no matter who has started them."""
+    wanted = set(urls)
+    return [peer for peer in RUNNING_PEERS.copy() if any(each.url in wanted for each in peer.settings.peers)]
 
 
 @contextlib.contextmanager
@@ -56,7 +62,7 @@ def repeated(function: Callable[[], None], thread_name: str) -> Iterator[None]:
 class _Elector:
     """Lets the voters campaign one after another, with exponential backoff, until one of them leads."""
 
-    def __init__(self, get_peers: Callable[[], Sequence[ZmqRaft]]) -> None:
+    def __init__(self, get_peers: Callable[[], Iterable[ZmqRaft]]) -> None:
         self._get_peers = get_peers
         # The voters at the last check, or none if there was a leader.
         self._voters: list[ZmqRaft] = []
@@ -95,8 +101,9 @@ class _Elector:
 
     def _leaderless_voters(self) -> list[ZmqRaft]:
         """Return the running peers that may vote, or none if there is a leader."""
-        peers = {peer.id: peer for peer in self._get_peers()}
-        voters = [peer for peer in peers.values() if peer.state in ("follower", "candidate", "leader")]
+        running_last = sorted(self._get_peers(), key=lambda peer: peer.state not in ("closed", "failed"))
+        peers = {peer.id: peer for peer in running_last}
+        voters = [peer for _, peer in sorted(peers.items()) if peer.state in ("follower", "candidate", "leader")]
         if any(_has_leader(peer, peers) for peer in voters):
             return []
         return voters
@@ -111,7 +118,7 @@ def _has_leader(peer: ZmqRaft, peers: dict[str, ZmqRaft]) -> bool:
     if leader is None or leader.state == "leader":
         return True
     try:
-        # In a later term, the id belongs to a peer that the test has started by itself.
+        # In a later term, the id belongs to a peer in another process.
         return leader.term < peer.term
     except ClosedError:  # It is restarting.
         return False

@@ -47,17 +47,17 @@ class HangDetector:
         if any(age >= HANG_TIMEOUT for age in self._ages.values()):
             self.report = (
                 f"a state machine has been stuck in one call for {HANG_TIMEOUT:g} s (if that call is only slow, call "
-                f"wait_applied() before leaving the block){self.stacks()}"
+                f"wait_applied() or crash() before leaving the block){self.stacks()}"
             )
         return bool(self.report)
 
     def stacks(self) -> str:
         """Return the stacks of the running calls, to be appended to a message."""
-        places_by_stack: dict[str, list[str]] = {}
+        places_by_stack: dict[str, set[str]] = {}
         for place, frames in self._running_calls().values():
             summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames)
-            places_by_stack.setdefault("".join(summary.format()).rstrip(), []).append(place)
-        return "".join(f"\nIn {', '.join(places)}:\n{stack}" for stack, places in places_by_stack.items())
+            places_by_stack.setdefault("".join(summary.format()).rstrip(), set()).add(place)
+        return "".join(f"\nIn {', '.join(sorted(places))}:\n{stack}" for stack, places in places_by_stack.items())
 
     def _running_calls(self) -> dict[FrameType, tuple[str, list[FrameType]]]:
         """Return where each call runs and its stack, by its outermost frame."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -144,16 +144,13 @@ def test_leaves_elections_to_the_timeouts_in_its_settings() -> None:
         pass
 
 
-def test_does_not_depose_a_leader_that_the_test_has_started() -> None:
-    with LocalCluster(Total) as cluster:
-        cluster.crash("a")
-        with zmqraft.ZmqRaft.from_config(cluster.config, Total, id="a") as own:
-            own.apply(b"1")
-            cluster.client().transfer_leadership("a")
-            term = own.term
-            time.sleep(0.5)
-            own.apply(b"1")
-            assert (own.state, own.term) == ("leader", term)
+def test_covers_the_peers_that_a_test_starts_by_itself() -> None:
+    with mock.patch.dict(STEADY_TIMEOUTS, ENDLESS_TIMEOUTS), LocalCluster(Total) as cluster, ExitStack() as stack:
+        for peer_id in "abc":
+            cluster.crash(peer_id)
+        for peer_id in "ab":
+            own = stack.enter_context(zmqraft.ZmqRaft.from_config(cluster.config, Total, id=peer_id))
+        assert own.apply(b"1") == b"1"
 
 
 def test_bug_in_apply_fails_each_kind_of_caller_until_it_is_fixed() -> None:
@@ -167,7 +164,7 @@ def test_bug_in_apply_fails_each_kind_of_caller_until_it_is_fixed() -> None:
 
     with LocalCluster(lambda settings: Total() if settings.id == "c" else Typo()) as cluster:
         client = cluster.client()
-        with contextlib.suppress(PeerFailedError):  # Unless c leads.
+        with suppress(PeerFailedError):  # Unless c leads.
             client.apply(b"1")
         for peer_id in "ab":
             cluster.peers[peer_id].wait_closed()

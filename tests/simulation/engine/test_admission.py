@@ -384,6 +384,7 @@ class TestSpares:
         cluster.commit(b"first")
         cluster.run_until(lambda: [admission_state(peer) for peer in cluster.alive] == [None] * 3, 1.0)
 
+    @pytest.mark.slow
     def test_spare_with_data_prevents_bootstrap(self, cluster: VirtualCluster) -> None:
         self.grow(cluster)
         cluster.crash(*"123")

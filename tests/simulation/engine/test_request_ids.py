@@ -234,6 +234,7 @@ def test_logs_which_clock_is_wrong(
     assert reason in record.getMessage()
 
 
+@pytest.mark.slow
 def test_writer_cannot_ratchet_window(cluster: VirtualCluster) -> None:
     first = cluster.update(cluster.leader().id, b"data")
     accepted = [step for step in range(1, 80) if retry(cluster, new_request_id(cluster.wall + 890 * step))]

@@ -127,6 +127,7 @@ def test_batch_is_unhashable(log_index: ModuleType) -> None:
         hash(log_index.EntryBatch.empty(1))
 
 
+@pytest.mark.slow
 def test_batch_is_thread_safe(log_index: ModuleType) -> None:
     """In free-threaded Python, this may crash if one thread replaces what another one reads."""
     frames = [encode_entry(ID, 1, term, b"x") for term in range(1, 2001)]

@@ -149,6 +149,7 @@ MESSAGES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(MESSAGES)
 @example([[0] * size for size in (15, 16, 0xFFFF - 100)])
 @example([dict.fromkeys(map(str, range(size))) for size in (15, 16)])
@@ -158,6 +159,7 @@ def test_decode_reads_what_msgpack_writes(value: Any) -> None:
     assert decode(msgpack.packb(value)) == value
 
 
+@pytest.mark.slow
 def test_decode_agrees_with_msgpack_on_any_bytes(seed: int) -> None:
     def string_map(pairs: Any) -> dict[str, Any]:
         return dict(**dict(pairs))  # Keywords must be strings.

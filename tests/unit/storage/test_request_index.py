@@ -235,6 +235,7 @@ def test_find_with_invalid_id(impl: Implementation) -> None:
         index.add(impl.batch_of(entry(1, request_id_at(1, 1))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [COMPILED])
 def test_uses_at_most_64_bytes_per_id(impl: Implementation, build: str) -> None:
     """The limit holds while the index grows and while it shrinks at either end. Expired ids take no memory."""
@@ -266,6 +267,7 @@ HOSTILE: list[Any] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [COMPILED])
 def test_compiled_matches_fallback(build: str, seed: int) -> None:
     random = Random(seed)

@@ -339,6 +339,7 @@ def test_retries_do_not_delay_a_timer_of_the_same_object() -> None:
     assert len(entries_until(leader, 0.25, "App.events", 1)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fail", "special"])
 def test_command_that_keeps_failing_does_not_delay_a_later_timer(name: str) -> None:
     leader = Leader(app := Unfit())

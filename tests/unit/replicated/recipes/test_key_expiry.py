@@ -53,6 +53,7 @@ def test_expired_key_is_invisible_before_it_is_deleted() -> None:
     assert [*kv._items] == ["next"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_length", [1, 65_500])
 def test_backlog_after_restart(key_length: int) -> None:
     old = Leader(kv := KeyValue())

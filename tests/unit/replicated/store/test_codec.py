@@ -135,6 +135,7 @@ VALUES = st.recursive(
 CODECS = [codec_module(build).Codec([values.Owner]) for build in BUILDS]
 
 
+@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(VALUES)
 def test_any_value_round_trips_with_the_same_bytes_in_both_builds(value: Any) -> None:
@@ -286,6 +287,7 @@ def test_depth_limit_is_the_same_on_both_sides(codec: Codec, wrap: Callable[[Any
         codec.decode(b"\xa7\x01" + data)
 
 
+@pytest.mark.slow
 def test_size_limit_is_the_same_on_both_sides(codec: Codec) -> None:
     data = codec.encode(bytes(SIZE_MAX - 5))
     assert len(codec.decode(data)) == SIZE_MAX - 5

@@ -534,6 +534,7 @@ def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
                 leader.replies = leader.loop.ReplyQueue()
 
 
+@pytest.mark.slow
 def test_reader_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The compiled reader consumes only updates that `ClientRequests` would accept, with the same result."""
     monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 5000)
