@@ -39,23 +39,14 @@ _SLOW_FOLDERS = ("chaos", "docs", "fuzz", "integration", "interop", "model")
 #: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
 _SLOWEST = (
     "docs/test_site.py",
+    "simulation/test_mutants.py",
+    "integration/faults/test_networks.py",
     "integration/server/test_contract.py",
     "docs/test_replicated_sqlite.py",
     "docs/test_deploys.py",
-    "docs/test_tickets.py",
-    "simulation/test_mutants.py",
-    "integration/faults/test_networks.py",
-    "docs/test_recipes.py",
-    "docs/test_tutorial.py",
-    "integration/bench/test_commands.py",
-    "integration/faults/test_hostile_clients.py",
     "simulation/test_simulator.py",
-    "unit/storage/recovery/test_damage.py",
-    "integration/replicated/test_peer.py",
-    "unit/storage/test_crash_enumeration.py",
-    "integration/replicated/test_gate.py",
-    "integration/replicated/test_lifecycle.py",
-    "unit/storage/log/test_log_contract.py",
+    "integration/faults/test_hostile_clients.py",
+    "docs/test_tickets.py",
 )
 
 

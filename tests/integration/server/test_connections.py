@@ -11,6 +11,11 @@ from support.missing import linux_only
 from support.process import run_program, run_python
 
 
+def check_output(name: str, directory: Path, expected: str) -> None:
+    done = run_program(f"connections/{name}", cwd=directory)
+    assert done.stdout == expected, done.stderr
+
+
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"), [(256, 1000, 1000), (256, 10_000, 8192), (9000, 10_000, 9000), (256, 256, 256)]
 )
@@ -28,74 +33,58 @@ def test_raises_descriptor_limit(tmp_path: Path, soft: int, hard: int, raised: i
 @linux_only("TCP_INFO")
 def test_evicts_only_accepted_connections(tmp_path: Path) -> None:
     """The connections that have been idle longest are evicted first."""
-    done = run_program("connections/evicts_only_accepted_connections", cwd=tmp_path)
-    assert done.stdout == "Too many open files\nb'untouched'\n", done.stderr
+    check_output("evicts_only_accepted_connections", tmp_path, "Too many open files\nb'untouched'\n")
 
 
 def test_spares_reused_descriptor(tmp_path: Path) -> None:
     """libzmq closes a descriptor as soon as the connection ends, and the application may reuse the number at once."""
-    done = run_program("connections/spares_reused_descriptor", cwd=tmp_path)
-    assert done.stdout == "b'untouched'\n", done.stderr
+    check_output("spares_reused_descriptor", tmp_path, "b'untouched'\n")
 
 
 def test_first_memory_check_evicts_nothing(tmp_path: Path) -> None:
     """Clients may have sent large messages between the bind and the first check."""
-    done = run_program("connections/first_memory_check_evicts_nothing", cwd=tmp_path)
-    assert done.stdout == "Counter()\n", done.stderr
+    check_output("first_memory_check_evicts_nothing", tmp_path, "Counter()\n")
 
 
 @linux_only("the idle time in TCP_INFO")
 def test_evicts_unauthenticated_connections(tmp_path: Path) -> None:
     """Eviction starts only under overload, and spares idle authenticated clients."""
-    done = run_program("connections/evicts_unauthenticated_connections", cwd=tmp_path)
-    assert done.stdout.splitlines() == [
-        "b'response'",
-        "Counter({'127.0.0.1': 1})",
-        "False True",
-        "True",
-        "b'another response'",
-        "Counter()",
-    ], done.stderr
+    expected = "b'response'\nCounter({'127.0.0.1': 1})\nFalse True\nTrue\nb'another response'\nCounter()\n"
+    check_output("evicts_unauthenticated_connections", tmp_path, expected)
 
 
 def test_authenticated_clients_do_not_count_as_flood(tmp_path: Path) -> None:
     """With many clients, a new one that was slow to send its first message was evicted, and had to start over."""
-    done = run_program("connections/authenticated_clients_do_not_count_as_flood", cwd=tmp_path)
-    assert done.stdout == "False Counter()\n", done.stderr
+    check_output("authenticated_clients_do_not_count_as_flood", tmp_path, "False Counter()\n")
 
 
 @linux_only("/proc")
 @pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="needs a GIL")
 def test_scans_do_not_release_gil_per_connection(tmp_path: Path) -> None:
     """Beside a busy application thread, a scan of 1,000 connections stalled the peer for longer than an election."""
-    done = run_program("connections/scans_do_not_release_gil_per_connection", cwd=tmp_path)
-    assert done.stdout == "Counter({'127.0.0.1': 200}) True\n", done.stderr
+    check_output("scans_do_not_release_gil_per_connection", tmp_path, "Counter({'127.0.0.1': 200}) True\n")
 
 
 @linux_only("TCP_INFO")
 def test_evicts_endless_message(tmp_path: Path) -> None:
     """Clients that complete their messages are not limited, nor are those of a busy peer in the same process."""
-    done = run_program("connections/evicts_endless_message", cwd=tmp_path)
-    assert done.stdout == "False False True Counter({'oversized message': 1})\n", done.stderr
+    check_output("evicts_endless_message", tmp_path, "False False True Counter({'oversized message': 1})\n")
 
 
 def test_ignores_application_descriptors(tmp_path: Path) -> None:
     """A web server may exceed the peer's connection limit, which must not cause the peer to evict its own clients."""
-    done = run_program("connections/ignores_application_descriptors", cwd=tmp_path)
-    assert done.stdout == "Counter()\n", done.stderr
+    check_output("ignores_application_descriptors", tmp_path, "Counter()\n")
 
 
 @linux_only("127.0.0.2")
 def test_spares_application_sockets(tmp_path: Path) -> None:
     """Even on the peer's port number, they are not made non-blocking, disconnected, or closed in a child process."""
-    done = run_program("connections/spares_application_sockets", cwd=tmp_path)
-    assert done.stdout == "True Counter() 0\n", done.stderr
+    check_output("spares_application_sockets", tmp_path, "True Counter() 0\n")
 
 
 def test_routing_ids_do_not_depend_on_rand(tmp_path: Path) -> None:
     """A client that guesses one of the next ids, and chooses it as its own, makes libzmq abort."""
-    done = run_program("connections/routing_ids_do_not_depend_on_rand", cwd=tmp_path)
-    assert done.stdout.strip() == "2 True", done.stderr
+    check_output("routing_ids_do_not_depend_on_rand", tmp_path, "2 True\n")
 
 
 def test_tuning_of_io_threads_needs_no_free_descriptor(tmp_path: Path) -> None:

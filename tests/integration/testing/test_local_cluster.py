@@ -18,17 +18,8 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.process import run_python
-from zmqraft import (
-    ClosedError,
-    CommandError,
-    LogEntry,
-    PeerFailedError,
-    RequestTimeoutError,
-    Settings,
-    SnapshotBase,
-    StateMachineBase,
-    ZmqRaftSubscriber,
-)
+from zmqraft import LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftSubscriber
+from zmqraft.errors import ClosedError, CommandError, PeerFailedError, RequestTimeoutError
 from zmqraft.protocol.url import host_and_port
 from zmqraft.testing import LocalCluster
 from zmqraft.testing.elections import STEADY_TIMEOUTS
