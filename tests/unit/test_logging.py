@@ -54,7 +54,7 @@ def test_blocked_handler_does_not_stop_peer(handler: BlockedHandler, tmp_path: P
     with Peer("a", peers, kv := KeyValue(), data_dir=tmp_path, secret="s"), Client(peers, secret="s") as client:
         with client.lock("x"):
             client.apply(KeyValue.put, "k", 1)
-        assert kv.get("k") == 1
+        wait_for(lambda: kv.get("k") == 1, "the replica")
     assert not handler.messages
     handler.unblocked.set()
     wait_for(lambda: any("created a new, empty cluster" in each for each in handler.messages), "the peer's records")

@@ -266,8 +266,11 @@ class LocalCluster:
     def _fatal_failure(self) -> ZmqRaft | None:
         """Return a peer that has failed by itself, if no majority is left."""
         failed = self._failed_peers()
+        # While a peer closes, it fails its own calls, with ClosedError.
+        if not failed or not all(peer.wait_closed(timeout=0) for peer in failed):
+            return None
         # The test may have replaced or added peers by itself.
-        if not failed or _is_majority(_members_among(running_peers(self._urls()))):
+        if _is_majority(_members_among(running_peers(self._urls()))):
             return None
         return failed[0]
 

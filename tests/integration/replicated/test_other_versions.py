@@ -117,6 +117,7 @@ def test_newer_entry_is_refused_by_observer_cli_and_restart(
 
 def test_newer_entry_stops_a_follower(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, shop = cluster.start()
+    cluster.elect("b")
     write_newer_entries(monkeypatch)
     with contextlib.suppress(RequestError, PeerFailedError):
         peer.options(timeout=WAIT_TIMEOUT_S / 2).apply(shop.add)
