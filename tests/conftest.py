@@ -45,7 +45,6 @@ _SLOWEST = (
     "docs/test_replicated_sqlite.py",
     "docs/test_deploys.py",
     "simulation/test_simulator.py",
-    "integration/faults/test_hostile_clients.py",
     "docs/test_tickets.py",
 )
 
@@ -116,7 +115,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if _is_in_slow_folder(item.path) and not item.get_closest_marker("quick"):
+    is_random = item.get_closest_marker("hypothesis") or item.name == "test_random_operations_match_model"
+    if (is_random or _is_in_slow_folder(item.path)) and not item.get_closest_marker("quick"):
         item.add_marker(pytest.mark.slow)
 
 

@@ -20,8 +20,9 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.caller.call_queue import CallKind
 from zmqraft.replicated.caller.calls import CallerBase, Channel
-from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.messages import builtin_invocation, decode_result
+from zmqraft.replicated.store.catalog import locks_codec
 from zmqraft.replicated.store.locks import (
     LEASE_ID_LIMIT,
     LOCK_TTL_MAX,

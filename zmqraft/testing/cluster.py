@@ -320,7 +320,7 @@ class LocalCluster:
         """Compare the results directly, because the peers need a second for that, and skip those of a crashed peer."""
         if self._has_majority():
             self._wait(_CATCHING_UP, lambda: self._hangs.check() or self._have_applied())
-        if self._hangs.report:
+        if self._hangs.check():
             return
         alarms = [(peer.id, peer.status().result(self._timeout).get("diverged")) for peer in self._running_members()]
         self._close_peers()

@@ -36,7 +36,6 @@ def nested(depth: int) -> Any:
     return value
 
 
-@pytest.mark.slow
 @given(VALUES)
 def test_round_trip(value: Any) -> None:
     assert unpack(pack(value)) == msgpack.unpackb(pack(value)) == value
@@ -149,7 +148,6 @@ MESSAGES = st.recursive(
 )
 
 
-@pytest.mark.slow
 @given(MESSAGES)
 @example([[0] * size for size in (15, 16, 0xFFFF - 100)])
 @example([dict.fromkeys(map(str, range(size))) for size in (15, 16)])

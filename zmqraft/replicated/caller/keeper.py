@@ -12,7 +12,6 @@ renewal, and gives up before the ttl is over.
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import os
 from collections.abc import Callable
@@ -33,10 +32,9 @@ from zmqraft.replicated.caller.call_queue import Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.session import Routine, Task
 from zmqraft.replicated.messages import WATCH_WAIT, WatchTable, decode_result
-from zmqraft.replicated.store.catalog import codec_for
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.catalog import locks_codec
 from zmqraft.replicated.store.keys import encode_key
-from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, Locks
+from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockRequest
 
 logger = get_logger(__name__)
 
@@ -59,12 +57,6 @@ _CLOCK_CHECK_INTERVAL: Final = 0.1
 #: Seconds to wait for the release after a cancellation, a timeout or a loss. The release then continues in the
 #: background.
 _ABORT_WAIT: Final = 0.5
-
-
-@functools.cache
-def locks_codec() -> Codec:
-    """Return the codec for calls of `Locks`, the built-in replicated object that manages all leases and locks."""
-    return codec_for([Locks], ())
 
 
 class Terms(NamedTuple):

@@ -19,7 +19,7 @@ from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.caller.call_queue import Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
-from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.caller.session import CallSession, Routing
 from zmqraft.replicated.leader import executor
 from zmqraft.replicated.leader.executor import Proposal
@@ -38,6 +38,7 @@ from zmqraft.replicated.messages import (
 )
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.catalog import locks_codec
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.records import Store
 

@@ -135,7 +135,6 @@ VALUES = st.recursive(
 CODECS = [codec_module(build).Codec([values.Owner]) for build in BUILDS]
 
 
-@pytest.mark.slow
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(VALUES)
 def test_any_value_round_trips_with_the_same_bytes_in_both_builds(value: Any) -> None:

@@ -166,7 +166,6 @@ _statements = st.tuples(st.booleans(), st.sampled_from(STATEMENTS), st.integers(
 _programs = st.lists(_statements, min_size=3, max_size=12)
 
 
-@pytest.mark.slow
 @settings(max_examples=2 * settings().max_examples)
 @given(st.lists(_programs, min_size=1, max_size=4))
 def test_commands_behave_as_on_plain_objects(programs: list[list[Statement]]) -> None:
@@ -179,7 +178,6 @@ def test_commands_behave_as_on_plain_objects(programs: list[list[Statement]]) ->
     assert state_of(restored) == state_of(plain)
 
 
-@pytest.mark.slow
 @given(_programs, _programs)
 def test_exception_changes_nothing(failing: list[Statement], later: list[Statement]) -> None:
     plain, leader = Plain(Plain()), Leader(root := Root())
@@ -207,7 +205,6 @@ class Index(Replicated):
         return [[*self.pairs.prefix((word,))], [*self.words.prefix(word, reverse=True)], [*self.pairs.range((word,))]]
 
 
-@pytest.mark.slow
 @given(*[st.lists(st.tuples(_words, st.integers(-300, 300)))] * 2, _words)
 def test_ranges_include_uncommitted_items(stored: list[Any], added: list[Any], word: str) -> None:
     leader = Leader(index := Index(stored))

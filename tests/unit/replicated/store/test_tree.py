@@ -77,7 +77,6 @@ def checked_height(node: Any, low: Any = None, high: Any = None) -> int:
     return height + 1
 
 
-@pytest.mark.slow
 @settings(max_examples=40)
 @given(to_key=st.sampled_from([key_of, odd_key_of]), size=NUMBERS, runs=st.lists(RUNS, min_size=1, max_size=6))
 def test_every_version_matches_dict(tree: ModuleType, to_key: Any, size: int, runs: list[Any]) -> None:
