@@ -4,9 +4,11 @@ from django.urls import path
 
 
 def visit(request):
-    request.session["visits"] = request.session.get("visits", 0) + 1
+    # Only a POST starts a session, like a login. Otherwise, each request of a crawler would store one.
+    if request.method == "POST" or "visits" in request.session:
+        request.session["visits"] = request.session.get("visits", 0) + 1
     cache.add("visits", 0, timeout=None)
-    return JsonResponse({"yours": request.session["visits"], "total": cache.incr("visits")})
+    return JsonResponse({"yours": request.session.get("visits"), "total": cache.incr("visits")})
 
 
 urlpatterns = [path("", visit)]

@@ -39,6 +39,15 @@ def test_django_on_a_laptop(cluster: ScriptCluster) -> None:
     assert browser.visit(gunicorn(cluster, "web", "wsgi", **DJANGO)) == {"yours": 6, "total": 1}
 
 
+def test_django_stores_no_session_for_a_crawler(cluster: ScriptCluster) -> None:
+    port = gunicorn(cluster, "web", "wsgi", **DJANGO)
+    for cookie in ("", "sessionid=expired0123456789"):
+        crawler = Browser()
+        crawler.cookie = cookie
+        assert crawler.request(port, "GET", "/")[0] == 200
+        assert crawler.cookie in ("", 'sessionid=""')
+
+
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["default", "preload"])
 def test_django_stays_exact_while_the_leader_is_killed(cluster: ScriptCluster, options: list[str]) -> None:
     with (cluster.directory / "settings.py").open("a") as file:

@@ -62,6 +62,7 @@ class Browser:
             return response.status, response.read()
 
     def visit(self, port: int) -> dict[str, int]:
-        status, body = self.request(port, "GET", "/")
+        """Visit the example site. The first visit starts a session."""
+        status, body = self.request(port, "GET" if self.cookie else "POST", "/")
         assert status == 200
         return json.loads(body)
