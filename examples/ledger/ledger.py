@@ -1,4 +1,4 @@
-"""The state machine: accounts, idempotency keys, and an outbox of everything that has happened."""
+"""The state machine: accounts, idempotency keys, and an outbox for the read model."""
 
 import hashlib
 from collections import Counter, deque
@@ -9,6 +9,7 @@ from msgspec.json import decode, encode
 from messages import (
     ENTRIES,
     QUERIES,
+    Acknowledge,
     Checksum,
     Command,
     Deposit,
@@ -29,9 +30,14 @@ PAGE_SIZE = 1000
 
 class State(msgspec.Struct):
     balances: dict[str, int] = {}
+    acknowledged: int = 0  # the number of the last posting that has left the outbox
     outbox: list[Posting] = []
     # The requests of the last KEY_TTL seconds and their results, by key, oldest first.
     requests: dict[str, tuple[Request, Result]] = {}
+
+    @property
+    def last_number(self) -> int:
+        return self.acknowledged + len(self.outbox)
 
 
 class Ledger(StateMachineBase):
@@ -46,7 +52,20 @@ class Ledger(StateMachineBase):
             raise CommandError(f"malformed entry: {error}") from None
         if isinstance(message, Checksum):
             return hashlib.sha256(self.snapshot()).hexdigest().encode()
+        if isinstance(message, Acknowledge):
+            self.trim_outbox(message.number)
+            return b""
         return encode(self.execute_once(message))
+
+    def trim_outbox(self, number: int) -> None:
+        self.check_exists(number)
+        if number > self.state.acknowledged:
+            del self.state.outbox[: number - self.state.acknowledged]
+            self.state.acknowledged = number
+
+    def check_exists(self, number: int) -> None:
+        if number > self.state.last_number:
+            raise CommandError(f"posting {number} does not exist; was the ledger restored?")
 
     def execute_once(self, request: Request) -> Result:
         self.expire_keys(request.time)
@@ -76,7 +95,7 @@ class Ledger(StateMachineBase):
             changes[command.target] += command.amount
         for account, change in changes.items():
             balances[account] = balances.get(account, 0) + change
-        posting = Posting(len(self.state.outbox) + 1, dict(changes))
+        posting = Posting(self.state.last_number + 1, dict(changes))
         self.state.outbox.append(posting)
         return posting
 
@@ -84,9 +103,16 @@ class Ledger(StateMachineBase):
         message = QUERIES.decode(data)
         if isinstance(message, GetBalance):
             return encode(self.state.balances.get(message.account, 0))
-        if message.after > len(self.state.outbox):
-            raise CommandError(f"posting {message.after} does not exist; was the ledger restored?")
-        return encode(self.state.outbox[message.after : message.after + PAGE_SIZE])
+        return encode(self.postings_after(message.after))
+
+    def postings_after(self, number: int) -> list[Posting]:
+        self.check_exists(number)
+        start = number - self.state.acknowledged
+        if start >= 0:
+            return self.state.outbox[start : start + PAGE_SIZE]
+        if number == 0:  # a new read model starts with the sum of all postings
+            return [Posting(self.state.last_number, self.state.balances)]
+        raise CommandError(f"posting {number + 1} has left the outbox; delete the read model to rebuild it")
 
     def snapshot(self) -> bytes:
         return encode(self.state)

@@ -37,6 +37,12 @@ class Request(Message, frozen=True):
     command: Command
 
 
+class Acknowledge(Message, frozen=True):
+    """The read model has stored the postings up to this number, so the outbox can drop them."""
+
+    number: int
+
+
 class Checksum(Message, frozen=True):
     """An entry that changes nothing, and returns a checksum of the whole state."""
 
@@ -67,6 +73,6 @@ class GetPostings(Message, frozen=True):
     after: Annotated[int, Meta(ge=0)]
 
 
-ENTRIES: Decoder[Request | Checksum] = Decoder(Request | Checksum)
+ENTRIES: Decoder[Request | Acknowledge | Checksum] = Decoder(Request | Acknowledge | Checksum)
 RESULTS: Decoder[Result] = Decoder(Result)
 QUERIES: Decoder[GetBalance | GetPostings] = Decoder(GetBalance | GetPostings)

@@ -7,7 +7,8 @@ from contextlib import closing
 
 from msgspec.json import decode, encode
 
-from messages import GetPostings, Posting
+from messages import Acknowledge, GetPostings, Posting
+from zmqraft import CommandError
 from zmqraft.asyncio import ZmqRaftClient
 
 SCHEMA = """
@@ -18,16 +19,26 @@ ADVANCE = "UPDATE progress SET position = ? WHERE position = ?"
 ADD = "INSERT INTO balances VALUES (?, ?) ON CONFLICT (account) DO UPDATE SET balance = balance + excluded.balance"
 
 
+def read_position(database: sqlite3.Connection) -> int:
+    return int(database.execute("SELECT position FROM progress").fetchone()[0])
+
+
 async def catch_up(client: ZmqRaftClient, database: sqlite3.Connection) -> None:
     database.executescript(SCHEMA)
     while True:
-        (position,) = database.execute("SELECT position FROM progress").fetchone()
-        postings = decode(await client.query(encode(GetPostings(position))) or b"", type=list[Posting])
+        position = read_position(database)
+        try:
+            postings = decode(await client.query(encode(GetPostings(position))) or b"", type=list[Posting])
+        except CommandError:
+            if read_position(database) == position:
+                raise
+            continue  # another process has stored and acknowledged these postings
         if not postings:
             return
         with database:  # the position and the balances, in one transaction
             if database.execute(ADVANCE, [postings[-1].number, position]).rowcount:  # unless another process was faster
                 database.executemany(ADD, (change for posting in postings for change in posting.changes.items()))
+        await client.apply(encode(Acknowledge(read_position(database))))  # only after the commit, so a crash loses none
 
 
 async def main(path: str) -> None:

@@ -13,10 +13,12 @@ from msgspec.json import encode
 from api import create_app
 from ledger import KEY_TTL, Ledger
 from messages import (
+    Acknowledge,
     Checksum,
     Command,
     Deposit,
     GetBalance,
+    GetPostings,
     InsufficientFunds,
     KeyReused,
     Posting,
@@ -94,6 +96,20 @@ def test_leader_crashes_under_load(tmp_path: Path) -> None:
         assert cluster.restart(leader_id).query(encode(GetBalance("bob"))) == b"300"
         assert read_model(cluster, tmp_path / "balances.db") == {"ada": 0, "bob": 300}
         client.apply(CHECKSUM)  # leaving the cluster compares all results, and thus the whole states
+
+
+def test_outbox_keeps_only_what_the_read_model_lacks(tmp_path: Path) -> None:
+    with LocalCluster(Ledger) as cluster:
+        client = cluster.client()
+        for number in (1, 2, 3):
+            client.apply(request(str(number), Deposit("ada", 10)))
+            assert read_model(cluster, tmp_path / "balances.db") == {"ada": 10 * number}
+        with pytest.raises(CommandError, match="posting 3 has left the outbox"):
+            client.query(encode(GetPostings(after=2)))
+        client.apply(request("4", Deposit("bob", 5)))
+        client.apply(encode(Acknowledge(2)))  # a late one drops nothing
+        assert client.query(encode(GetPostings(after=3))) == encode([Posting(4, {"bob": 5})])
+        assert read_model(cluster, tmp_path / "rebuilt.db") == {"ada": 30, "bob": 5}
 
 
 def test_deploy_adds_a_command(tmp_path: Path) -> None:
