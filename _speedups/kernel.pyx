@@ -13,6 +13,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AsString, PyBytes_FromStringAndSize
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromVoidPtr
 from cpython.object cimport PyObject_GenericSetAttr
+from cpython.pyport cimport PY_SSIZE_T_MAX
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint32_t, uint64_t
@@ -35,6 +36,9 @@ cdef enum:
     SIZE_MAX_BYTES = 8 * 1024 * 1024
     SPLICE_SIZE_MIN = 512
     CACHED_COUNT_MAX = 65536
+    TRACKING_SIZE = 256
+    WRITE_SIZE = 400
+    WRITE_COPIES = 6
     # Compiled code never releases the GIL by itself, so a loop runs Python code after this many items.
     CHUNK = 256
 
@@ -251,7 +255,7 @@ cdef class Items:
 
     @property
     def space(self):
-        """The `Space` with the current keys. It is replaced when, and only when, a key is added or deleted."""
+        """The `Space` with the current keys. Only adding or deleting a key, and `Table.migrate`, replace it."""
         if self.added is not None:
             space = self.stored
             for key in self.added:
@@ -260,6 +264,10 @@ cdef class Items:
             self.stored = space
             self.added = None
         return self.stored
+
+    @space.setter
+    def space(self, space):
+        self.stored = space
 
     def __len__(self):
         if self.added is None:
@@ -335,9 +343,11 @@ cdef class Items:
         if isinstance(owner, TransactionBase):
             (<TransactionBase> owner).check(self.path)
         elif owner is not None:
-            owner.writable(self.path, "")
+            owner = owner.writable(self.path, "")
         if key in self.touched:
             return self.touched_record(key)
+        if owner is not None:
+            (<TransactionBase?> owner).spend(TRACKING_SIZE + len(key), self.path)
         return read(self.stored, key)
 
 
@@ -348,7 +358,7 @@ cdef class TransactionBase:
     cdef readonly list writes
     cdef readonly object revision, definition, context, scope
     cdef public bint is_open
-    cdef public Py_ssize_t _timer_count
+    cdef public Py_ssize_t room, _timer_count
     cdef bint is_upgrade
     cdef unsigned long thread_id
 
@@ -363,6 +373,7 @@ cdef class TransactionBase:
         self.scope = definition.codec.scope(versioning)
         self.is_upgrade = versioning.is_upgrade
         self.is_open = True
+        self.room = PY_SSIZE_T_MAX
         self.drafts = {}
         self._loaded = {}
 
@@ -435,6 +446,23 @@ cdef class TransactionBase:
             self._raise_closed(path)
         return 0
 
+    def charge(self, size, path):
+        """Subtract an estimate of memory from ``room``. Raises CommandError if that is exhausted."""
+        self.spend(size, path)
+
+    cdef inline int spend(self, Py_ssize_t size, path) except -1:
+        self.room -= size
+        if self.room < 0:
+            self._raise_too_large(path)
+        return 0
+
+    def _charge_write(self, name, bytes key not None, bytes data):
+        self.charge_write(name, key, data)
+
+    cdef inline int charge_write(self, name, bytes key, bytes data) except -1:
+        cdef Py_ssize_t size = len(key) if data is None else len(key) + len(data)
+        return self.spend(WRITE_SIZE + WRITE_COPIES * size, name)
+
     def load(self, instance, path, name):
         """Read an attribute into a draft, and return it. Raises AttributeError."""
         self.check(path)
@@ -480,12 +508,17 @@ cdef class TransactionBase:
         return self.decode(path, key, data)
 
     @cython.final
-    cdef decode(self, path, key, data):
+    cdef decode(self, path, bytes key, data):
         self.check(path)
+        # Charge before decoding, too, so that a command that catches the error cannot fill the scope.
+        self.spend(TRACKING_SIZE if key is None else TRACKING_SIZE + len(key), path)
+        cdef Py_ssize_t size_before = self.scope.decoded_size
         try:
-            return self.scope.decode(data)
+            value = self.scope.decode(data)
         except DecodeError as error:
             self._raise_unreadable(error, path, key)
+        self.spend(<Py_ssize_t> self.scope.decoded_size - size_before, path)
+        return value
 
     def pack(self, name):
         """Return the transaction as the log records it. ``name`` is that of its command."""
@@ -567,6 +600,7 @@ cdef class TransactionBase:
         if space is None:
             self.put(name, key, data)
         else:
+            self.charge_write(name, key, data)
             self.writes.append((name, key, data))
             self.spaces[name] = write(space, key, data, self.revision)
         return 0

@@ -42,6 +42,8 @@ cdef enum:
     CONTAINERS_MAX = 250000
     KEYS_MAX = 100000
     INT_SIZE_MAX = 128
+    ITEM_SIZE = 64
+    CONTAINER_SIZE = 192
     # The loops call `Registry.pause` after this many values, because compiled code never releases the GIL by itself.
     PAUSE_INTERVAL = 256
     # Up to this many keys with distinct hashes are quick to insert, whatever the hashes are.
@@ -100,6 +102,7 @@ cdef class ScopeBase:
     cdef readonly dict _seen, _uncarried
     cdef readonly list _carriers
     cdef public bint _has_adapted
+    cdef public Py_ssize_t decoded_size
     cdef _Plans plans
 
     def __init__(self, codec, versioning):
@@ -111,10 +114,10 @@ cdef class ScopeBase:
         self._uncarried = {}
         self._carriers = []
 
-    def decode(self, data):
+    def decode(self, data, is_frozen=False):
         """Decode a record, or the arguments of a call. Raises `DecodeError`."""
         try:
-            return read_value(as_bytes(data), self.plans, self._registry, adapt=None, scope=self, is_frozen=False)
+            return read_value(as_bytes(data), self.plans, self._registry, adapt=None, scope=self, is_frozen=is_frozen)
         except Exception as error:
             self._raise_decode_error(error)
 
@@ -248,7 +251,7 @@ cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
     return encoder.since(0)
 
 
-cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen):
+cdef read_value(bytes data, _Plans plans, registry, adapt, ScopeBase scope, bint is_frozen):
     """Decode a value, like `unpack`.
 
     If ``adapt`` is None, ``scope._adapt`` takes its place. Passing the scope saves a method lookup for most values.
@@ -266,6 +269,9 @@ cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen
     value = decoder.read(DEPTH_MAX)
     if decoder.position != decoder.size:
         raise ValueError("the value is followed by other data")
+    if scope is not None:
+        scope.decoded_size += decoder.size
+        scope.decoded_size += ITEM_SIZE * decoder.counter.items + CONTAINER_SIZE * decoder.counter.containers
     return value
 
 

@@ -29,7 +29,7 @@ from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Scope
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.schema import Definition
-from zmqraft.replicated.store.transaction import Transaction
+from zmqraft.replicated.store.transaction import MEMORY_MAX, Transaction
 from zmqraft.replicated.store.view import QueryView
 
 logger = get_logger(__name__)
@@ -40,6 +40,8 @@ _SLOW_SECONDS: Final = 0.01
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 #: A scan of this many items can explain why a command is slow.
 _LARGE_SCAN_COUNT: Final = 1000
+#: An upgrade may take this multiple of `ObjectLimits.upgrade_size` in memory, but at least as much as a command.
+_UPGRADE_MEMORY_FACTOR: Final = 8
 #: The shortened time limit of a *suspect* timer, in seconds. A timer is suspect if another timer of the same command
 #: has recently timed out.
 _SUSPECT_TIMEOUT: Final = 0.1
@@ -260,14 +262,16 @@ class Invoker:
         self, name: str, is_bulk: bool, function: Callable[..., Any], transaction: Transaction, *args: Any
     ) -> Outcome:
         """Run a function in a transaction, and encode its result and its writes. This never raises."""
-        size_max = self._limits.upgrade_size if is_bulk else SIZE_MAX
+        size_max = SIZE_MAX
+        transaction.room = MEMORY_MAX
+        if is_bulk:
+            size_max = self._limits.upgrade_size
+            transaction.is_bulk = True
+            transaction.room = min(max(MEMORY_MAX, _UPGRADE_MEMORY_FACTOR * size_max), sys.maxsize)
         try:
             value = transaction.run(function, args)
             if transaction.failure is not None:
-                raise CommandError(
-                    f"{name} changed nothing, because {transaction.failure}. That fails the whole transaction, even if "
-                    "the exception is caught; check the condition before the call, or return a value instead of raising"
-                )
+                raise CommandError(f"{name} changed nothing, because {transaction.failure}")
             result = _encode_result(transaction.scope, name, value)
             if not transaction.writes:
                 return Outcome(result)

@@ -392,16 +392,12 @@ class JobQueue(Replicated, Generic[_T]):
         """Replace the payload of every job, including running ones and dead letters, in ``upgrade()``.
 
         Args:
-            convert: Takes a payload, and returns the new one.
+            convert: Takes a payload, and returns the new one, which is stored at once, as in `Table.migrate`.
 
         Raises:
             ValueError: ``convert`` has returned None for a payload that was not None.
         """
-        for job_id, old in self._payloads.range():
-            new = convert(old)
-            if new is None and old is not None:
-                raise ValueError(f"migrate() needs a function that returns the payload, but got None for job {job_id}")
-            self._payloads[job_id] = new
+        self._payloads.migrate(lambda _, payload: convert(payload))
 
     def _is_idle(self, job_id: int) -> bool:
         """Return whether a job exists and is not running."""

@@ -231,6 +231,37 @@ class Table(MutableMapping[_K, _V]):
         """Remove all items. Each one counts toward the size limit of the transaction."""
         _clear(self._items)
 
+    def migrate(self, convert: Callable[[_K, Any], _V]) -> None:
+        """Replace every value, in key order. Unlike a loop, this keeps only one value in memory at a time.
+
+        Each new value is stored at once. So it must be complete, later changes to that instance are not stored, and
+        reading it again does not bring back the old `unknown_fields`. Convert all fields in one call::
+
+            self.prices.migrate(lambda item, price: Price(100 * unknown_fields(price)["dollars"]))
+
+        Args:
+            convert: Takes a key and its value, and returns the new value. It must not keep the old one.
+
+        Raises:
+            ValueError: ``convert`` has returned None for a value that was not None.
+            RuntimeError: Two calls for this table use `unknown_fields` in one upgrade, or the table is read-only.
+        """
+
+        def checked(encoded: bytes, old: Any) -> _V:
+            key = decode_key(encoded)
+            new = convert(key, old)
+            if new is None and old is not None:
+                raise ValueError(f"migrate() needs a function that returns the new value, but got None for {key!r}")
+            return new
+
+        items = self._items
+        if items.owner is not None:
+            items.owner.writable(items.path, "").migrate(items, checked)
+            return
+        for key, _ in items.space.items():
+            if key in items:
+                items.set(key, checked(key, items.get(key)))
+
     def range(self, start: Any = None, stop: Any = None, *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items with ``start <= key < stop`` in key order, in O(log n + k).
 

@@ -138,7 +138,13 @@ CODECS = [codec_module(build).Codec([values.Owner]) for build in BUILDS]
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(VALUES)
 def test_any_value_round_trips_with_the_same_bytes_in_both_builds(value: Any) -> None:
-    assert len({check_round_trip(codec, value) for codec in CODECS}) == 1
+    (data,) = {check_round_trip(codec, value) for codec in CODECS}
+    scopes = [codec.scope() for codec in CODECS]
+    for scope in scopes:
+        scope.decode(data)
+        scope.decode_frozen(data)
+    assert len({scope.decoded_size for scope in scopes}) == 1
+    assert scopes[0].decoded_size >= 2 * len(data)
 
 
 def test_format_is_stable(codec: Codec) -> None:

@@ -58,6 +58,8 @@ STATEMENTS = [
     "t |= deepcopy(dict(u))",
     "t.clear()",
     "for row in t.values(): row.number += n",
+    "migrate(t, lambda key, row, n=n: Row(row.number + n, [key]))",
+    "migrate(t, lambda key, row, t=t, k=k: Row(row.number + t.get(k, row).number, [*row.tags]))",
     "for key in [*t][::2]: del t[key]",
     "out = len(t), k in t, t.get(k), t == u, [*t.items()], [*reversed(t)], [*reversed(t.values())]",
     "out = between(t, n, n + 3), between(t, None, k, reverse=True)",
@@ -105,10 +107,18 @@ def between(table: Any, start: int | None, stop: int, *, reverse: bool = False) 
     return [(key, table[key]) for key in keys]
 
 
+def migrate(table: Any, convert: Any) -> None:
+    if isinstance(table, Table):
+        table.migrate(convert)
+        return
+    for key in sorted(table):
+        table[key] = convert(key, table[key])
+
+
 def run(root: Any, program: list[Statement], table: type, queue: type) -> list[Any]:
     """Return the output or the type of the exception of each statement."""
     names: dict[str, Any] = {"Row": Row, "Table": table, "Queue": queue, "x": Row(0)}
-    names |= {"deque": deque, "deepcopy": copy.deepcopy, "between": between}
+    names |= {"deque": deque, "deepcopy": copy.deepcopy, "between": between, "migrate": migrate}
     outputs = []
     for is_nested, statement, key, number in program:
         o, other = (root.inner, root) if is_nested else (root, root.inner)

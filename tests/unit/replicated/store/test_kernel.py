@@ -10,8 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from support.builds import BUILDS, build_module
+from support.values import codec_module
 from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
+from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.transaction import Context
 
 KERNELS = [build_module("kernel", build) for build in BUILDS]
 #: The sizes at which MessagePack changes its format.
@@ -27,6 +31,34 @@ def test_builds_write_the_same_spaces(empty: Any, writes: list[tuple[bytes, byte
         assert (type(spaces[-1]), spaces[-1]) == (type(empty), spaces[0])
         assert {each.read_record(spaces[0], key) for each in KERNELS} == {data}
         assert len({each.checksum_of({"a": spaces[0], "é": spaces[0]}) for each in KERNELS}) == 1
+
+
+@pytest.mark.parametrize("build", BUILDS)
+def test_builds_charge_the_same_memory(build: str) -> None:
+    kernel = build_module("kernel", build)
+    codec = codec_module(build).Codec([])
+    space = EMPTY.write(b"a", codec.encode([1, (2,)])).write(b"b", codec.encode("text"))
+    namespace = {"put": lambda self, *write: self._charge_write(*write), "_running": running}
+    transaction_class = type("Transaction", (kernel.TransactionBase,), namespace)
+    transaction = transaction_class(Definition("App", {}, codec), {"t": space}, Context())
+    items = kernel.Items(space, transaction, "t")
+    steps = [
+        lambda: items.get(b"a").append(3),
+        lambda: items.get(b"a"),
+        lambda: items.set(b"new", 1),
+        lambda: items.delete(b"b"),
+        lambda: transaction._write_changes(items),
+    ]
+    sizes = []
+
+    def run(_: object) -> None:
+        for step in steps:
+            transaction.room = 10_000
+            step()
+            sizes.append(10_000 - transaction.room)
+
+    transaction.run(run)
+    assert sizes == [257 + 6 + 3 * 64 + 2 * 192, 0, 259, 257, 3 * 400 + 6 * (1 + 8 + 4)]
 
 
 @given(st.text() | st.integers(0, 2**63 - 1) | st.integers(0, 62).map(lambda bits: 1 << bits))

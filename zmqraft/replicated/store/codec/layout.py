@@ -79,12 +79,23 @@ class Parsed(NamedTuple):
         return name, names, parts
 
 
+#: The typical memory of a decoded item of a container, in bytes, beyond the size of its encoding.
+_ITEM_SIZE: Final = 64
+#: The same for the container itself.
+_CONTAINER_SIZE: Final = 192
+
+
 class ItemCounter:
     """Enforces the limits of one value. Encoding and decoding count alike, so whatever was written can be read."""
 
     def __init__(self) -> None:
         self._items = 0
         self._containers = 0
+
+    @property
+    def overhead(self) -> int:
+        """An estimate of the bytes that the decoded value takes beyond its encoding."""
+        return _ITEM_SIZE * self._items + _CONTAINER_SIZE * self._containers
 
     def charge(self, tag: int, count: int) -> None:
         """Count a container with ``count`` values. Raises ValueError if that exceeds a limit."""
@@ -117,7 +128,7 @@ class Cursor:
         if len(data) > SIZE_MAX:
             raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
         self.position = 0
-        self._counter = counter or ItemCounter()
+        self.counter = counter or ItemCounter()
 
     def take(self, size: int) -> bytes:
         start = self.position
@@ -190,4 +201,4 @@ class Cursor:
             raise ValueError("a key has no value")
         if tag == OBJECT and not count:
             raise ValueError("an object has no header")
-        self._counter.charge(tag, count)
+        self.counter.charge(tag, count)

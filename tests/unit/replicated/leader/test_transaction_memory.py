@@ -1,0 +1,215 @@
+"""A transaction that would exhaust the leader's memory fails early, and `Table.migrate` avoids that."""
+
+from __future__ import annotations
+
+import contextlib
+import tracemalloc
+import weakref
+from collections.abc import Callable
+from dataclasses import make_dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from support.executors import Leader
+from zmqraft import Replicated, command, query
+from zmqraft.cli.check import _findings
+from zmqraft.errors import CommandError
+from zmqraft.replicated import KeyValue, ObjectLimits, Queue, Table, unknown_fields
+from zmqraft.replicated.leader import invoker
+from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.store import view
+from zmqraft.replicated.store.records import Store
+
+LIMIT = 200_000
+TEXT = "x" * 10_000
+ROW_COUNT = 100
+#: Two versions of a class, where the codec does not find them by itself.
+#: A row is small in the log, but takes about 4,000 bytes once it is decoded.
+CLASSES = SimpleNamespace(
+    old=make_dataclass("Price", ["tags", ("dollars", int, 0)]), new=make_dataclass("Price", ["tags", "cents"])
+)
+
+
+class App(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+        self.table: Table[int, Any] = Table()
+        self.queue: Queue[Any] = Queue()
+        self.keys = KeyValue()
+
+    def act(self) -> Any:
+        raise NotImplementedError
+
+    def upgrade(self, old_version: int) -> None:
+        self.act()
+
+    @command
+    def run(self, text: str = "") -> Any:
+        self.total += 1
+        return self.act()
+
+    @query
+    def read(self) -> Any:
+        return self.act()
+
+
+def app(act: Callable[[Any], object], version: int = 1) -> Any:
+    return type("App", (App,), {"act": act, "version": version})()
+
+
+def fill(self: Any) -> None:
+    for number in range(ROW_COUNT):
+        self.table[number] = CLASSES.old([0] * 50, number)
+        self.queue.append(CLASSES.old([0] * 50, number))
+        self.keys.put(str(number), CLASSES.old([0] * 50, number))
+
+
+@pytest.fixture(scope="module")
+def store() -> Store:
+    leader = Leader(code := app(fill), types=[CLASSES.old])
+    leader.apply(code.run)
+    return leader.store
+
+
+@pytest.fixture
+def low_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invoker, "MEMORY_MAX", LIMIT)
+    monkeypatch.setattr(view, "MEMORY_MAX", LIMIT)
+
+
+def catch_errors(self: Any) -> None:
+    for number in range(ROW_COUNT):
+        with contextlib.suppress(CommandError):
+            self.table.pop(number)
+
+
+EXCESSES: dict[str, Callable[[Any], object]] = {
+    "one string in many items": lambda self: self.table.update(dict.fromkeys(range(30), TEXT)),
+    "new table": lambda self: setattr(self, "table", Table(dict.fromkeys(range(30), TEXT))),
+    "queue": lambda self: self.queue.extend([TEXT] * 30),
+    "attributes": lambda self: [setattr(self, f"a{number}", TEXT) for number in range(30)],
+    "timers": lambda self: [self.call_later(1, self.run, TEXT) for _ in range(30)],
+    "endless assignments": lambda self: self.queue.extend(iter(int, 1)),
+    "table scan": lambda self: len([*self.table.values()]),
+    "queue scan": lambda self: len([*self.queue]),
+    "KeyValue scan": lambda self: len(self.keys.items()),
+    "nested command": lambda self: [self.keys.put(f"new {number}", 0) for number in range(1000)],
+    "caught error": catch_errors,
+}
+
+
+@pytest.mark.usefixtures("low_limit")
+@pytest.mark.parametrize("name", EXCESSES)
+def test_large_command_changes_nothing(store: Store, name: str) -> None:
+    leader = Leader(code := app(EXCESSES[name]), store, types=[CLASSES.old])
+    with pytest.raises(CommandError, match=r"too much to keep in memory, last in .*into several commands(\n|$)"):
+        leader.apply(code.run)
+    assert leader.store.changed_at("App") == store.changed_at("App")
+
+
+@pytest.mark.usefixtures("low_limit")
+def test_each_command_has_its_own_limit(store: Store) -> None:
+    leader = Leader(code := app(lambda self: self.queue.append(TEXT)), store, types=[CLASSES.old])
+    for _ in range(10):
+        leader.apply(code.run)
+    assert len(code.queue) == ROW_COUNT + 10
+
+
+def convert(price: Any) -> Any:
+    return CLASSES.new(price.tags, 100 * unknown_fields(price)["dollars"])
+
+
+def convert_in_place(price: Any) -> Any:
+    price.cents = 100 * unknown_fields(price)["dollars"]
+    return price
+
+
+def upgrade_with(act: Callable[[Any], object]) -> Any:
+    """Return version 2, whose ``act`` only has to convert the table."""
+    return app(lambda self: (self.queue.clear(), self.keys.migrate(lambda _, old: convert(old)), act(self)), 2)
+
+
+def loop(self: Any) -> None:
+    for number, price in self.table.items():
+        self.table[number] = convert(price)
+
+
+@pytest.fixture
+def upgrade_limit(monkeypatch: pytest.MonkeyPatch) -> int:
+    """Return an ``upgrade_size`` that suffices for `migrate`, but not for a loop."""
+    monkeypatch.setattr(invoker, "MEMORY_MAX", 0)
+    return 50_000
+
+
+def test_memory_limit_of_an_upgrade_follows_its_size_limit(store: Store, upgrade_limit: int) -> None:
+    failed = Leader(upgrade_with(loop), store, types=[CLASSES.new], upgrade_size=upgrade_limit)
+    assert "last in App.table; use migrate() instead of a loop" in failed.executor.failures["App"]
+    assert failed.store.changed_at("App") == store.changed_at("App")
+    assert not Leader(upgrade_with(loop), store, types=[CLASSES.new], upgrade_size=4 * upgrade_limit).executor.failures
+
+
+def test_check_predicts_the_failure(store: Store, upgrade_limit: int) -> None:
+    (error,) = _findings(
+        catalog_of(upgrade_with(loop), [CLASSES.new]), store, ObjectLimits(upgrade_size=upgrade_limit)
+    ).errors
+    assert "use migrate() instead of a loop" in error
+
+
+@pytest.mark.parametrize("function", [convert, convert_in_place])
+def test_migrate_keeps_one_value_in_memory(store: Store, upgrade_limit: int, function: Callable[[Any], Any]) -> None:
+    values: list[weakref.ref[Any]] = []
+
+    def watched(_: int, old: Any) -> Any:
+        assert not any(value() for value in values[-2:])
+        new = function(old)
+        values.extend([weakref.ref(old), weakref.ref(new)])
+        return new
+
+    code = upgrade_with(lambda self: self.table.migrate(watched))
+    assert not Leader(code, store, types=[CLASSES.new], upgrade_size=upgrade_limit).executor.failures
+    assert code.table == {number: CLASSES.new([0] * 50, 100 * number) for number in range(ROW_COUNT)}
+    assert code.keys["7"].cents == 700
+
+
+def test_second_migrate_cannot_miss_dropped_fields_silently(store: Store) -> None:
+    def twice(self: Any) -> None:
+        self.table.migrate(lambda _, price: convert_in_place(price))
+        self.table.migrate(lambda _, price: CLASSES.new([], unknown_fields(price).get("dollars", 0)))
+
+    assert "convert all in one call" in Leader(upgrade_with(twice), store, types=[CLASSES.new]).executor.failures["App"]
+
+
+def test_migrate_refuses_a_function_that_returns_nothing() -> None:
+    table: Table[str, Any] = Table({"a": None, "b": 1})
+    with pytest.raises(ValueError, match="got None for 'b'"):
+        table.migrate(lambda *_: None)
+
+
+@pytest.mark.usefixtures("low_limit")
+def test_query_forgets_values_or_fails(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def scan(self: Any) -> int:
+        return sum(len(price.tags) for price in self.table.values())
+
+    monkeypatch.setattr(view, "_QUERY_SIZE_MAX", LIMIT // 4)
+    Leader(code := app(scan), store, types=[CLASSES.old])
+    assert code.read() == 50 * ROW_COUNT
+    # Values with unknown fields must be kept.
+    Leader(code := app(scan), store, types=[make_dataclass("Price", ["tags"])])
+    with pytest.raises(CommandError, match="read it in pages"):
+        code.read()
+
+
+@pytest.mark.slow
+def test_default_limit_stops_one_string_in_many_keys() -> None:
+    leader = Leader(code := app(lambda self: self.table.update(dict.fromkeys(range(1000), "x" * 10**6))))
+    tracemalloc.start()
+    try:
+        with pytest.raises(CommandError, match="too much to keep in memory"):
+            leader.apply(code.run)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 400 * 2**20
+    assert not code.table
