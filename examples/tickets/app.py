@@ -2,6 +2,7 @@
 
 import os
 from decimal import Decimal
+from itertools import islice
 from typing import Annotated
 from uuid import UUID
 
@@ -45,9 +46,11 @@ async def pay(seat: str, code: UUID) -> Ticket:
 
 
 @app.get("/seats")
-async def sales() -> Sales:
+async def sales(after: str = "", limit: pydantic.PositiveInt = 1000) -> Sales:
+    """One page of seats, because reading a large table would block the event loop."""
     await peer.refresh()
-    return Sales(revenue=office.revenue, seats=dict(office.seats))
+    page = islice(office.seats.range(start=after + "\0"), limit)
+    return Sales(revenue=office.revenue, seats=dict(page))
 
 
 @app.get("/users/{user}/seats")

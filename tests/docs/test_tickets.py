@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from support.applications import ScriptCluster
-from support.command import free_ports
-from support.tickets import EXAMPLE, Buyers, price_of
+from support.command import WAIT_TIMEOUT_S, free_ports
+from support.tickets import EXAMPLE, Buyers, price_of, request
 
 HOSTS = "abc"
 
@@ -103,6 +103,13 @@ def service(tmp_path: Path) -> Iterator[Service]:
         service.start(service.release())
         with service.buying():
             yield service
+
+
+def test_seats_come_in_pages(service: Service) -> None:
+    service.check()
+    _, page = request(("127.0.0.1", service.ports["a"]), "GET", "/seats?after=S0&limit=2", "", WAIT_TIMEOUT_S)
+    assert len(page["seats"]) == 2
+    assert min(page["seats"]) > "S0"
 
 
 def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:

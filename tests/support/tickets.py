@@ -100,7 +100,7 @@ class Buyers:
 
         def responds() -> bool:
             nonlocal status, sales
-            status, sales = request(address, "GET", "/seats", "", WAIT_TIMEOUT_S)
+            status, sales = request(address, "GET", "/seats?limit=1000000", "", WAIT_TIMEOUT_S)
             return status != 503
 
         wait_for(responds, f"a response from {address}")
