@@ -102,6 +102,12 @@ def test_first_program(tmp_path: Path) -> None:
     assert len(PAGE.partition("\n## ")[0].split()) <= 230, "the contract must stay short"
 
 
+def test_fill_converts_a_table_that_exceeds_one_transaction(tmp_path: Path) -> None:
+    source = application(EXPAND) + program_text("fragments/grown_shop")
+    result = run_process(*PYTHON, "-c", source, cwd=tmp_path)
+    assert result.stdout == "{500}\n", result.stderr
+
+
 def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
     hosts.deploy("abc")
     for changes in ([EXPAND], [EXPAND, SWITCH], [CONTRACT]):
@@ -109,7 +115,9 @@ def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
             hosts.deploy(node, *changes)
             hosts.wait_for_more("read", "abc")
         if changes == [EXPAND]:
-            hosts.evaluate("a", "peer.apply(shop.fill)")
+            start = hosts.evaluate("a", "peer.apply(shop.fill)")
+            while start is not None:
+                start = hosts.evaluate("a", f"peer.apply(shop.fill, {start!r})")
     hosts.check()
     assert hosts.events("error") == []
 
