@@ -137,11 +137,24 @@ groups:
           remedy: The peer's logs show where they block. Remove that call, and restart the peer.
 
       - alert: ZmqraftIdempotencyQuota
-        expr: max by (job) (zmqraft_idempotency_bytes / zmqraft_idempotency_limit_bytes) > 0.8
+        # A full quota is normal, as long as there are old keys to evict.
+        expr: >
+          min by (job) (
+            zmqraft_idempotency_window_seconds < 2 * zmqraft_idempotency_window_min_seconds
+            and zmqraft_idempotency_bytes > 0.8 * zmqraft_idempotency_limit_bytes
+          )
         labels: {severity: warning}
         annotations:
-          summary: Idempotency keys use {{ $value | humanizePercentage }} of their quota. At 100%, new keys are refused.
-          remedy: Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members.
+          summary: Idempotency keys of {{ $value | humanizeDuration }} nearly fill their quota. New keys may soon be refused.
+          remedy: Raise ObjectLimits.idempotency_size or lower idempotency_ttl_min on all members.
+
+      - alert: ZmqraftStateFilling
+        expr: count by (job) (predict_linear(zmqraft_objects_bytes[6h], 25 * 3600) > zmqraft_objects_limit_bytes)
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: At its current growth, the state will fill its quota within a day.
+          remedy: Find the growing table in zmqraft_table_bytes. Delete data, or raise ObjectLimits.state_size.
 
       - alert: ZmqraftStateQuota
         expr: max by (job) (zmqraft_objects_bytes / zmqraft_objects_limit_bytes) > 0.8

@@ -170,9 +170,10 @@ class DiskFullError(RequestError):
 
 
 class QuotaExceededError(DiskFullError):
-    """A command changed nothing, because it would make the state grow beyond ``ObjectLimits.state_size``.
+    """A command changed nothing, because a quota is full.
 
-    The message names the largest tables. Commands that delete data still work, as they do on a full disk.
+    If that is ``ObjectLimits.state_size``, the message names the largest tables, and commands that delete data still
+    work. If it is ``ObjectLimits.idempotency_size``, the message names the rate of new keys that would fit.
     """
 
 
@@ -253,7 +254,7 @@ class CommandError(ZmqRaftError):
 
 
 class IdempotencyKeyError(CommandError):
-    """A call was not run, because its idempotency key belongs to another call or the quota for keys is exhausted."""
+    """A call was not run, because its idempotency key belongs to another call."""
 
     __zmqraft_name__ = "zmqraft.IdempotencyKeyError"
 
@@ -286,7 +287,8 @@ class OutcomeUnknownError(RequestTimeoutError):
 
     An update is safe to retry with the same request id, which is the attribute ``request_id``.
 
-    A call with an idempotency key is safe to retry. It takes effect only once, and the retry returns its result::
+    A call with an idempotency key is safe to retry within ``ObjectLimits.idempotency_ttl_min``. It takes effect only
+    once, and the retry returns its result::
 
         once = peer.options(idempotency_key=order_id)
         try:

@@ -6,6 +6,7 @@ it commits. What a caller has seen must be a state of the model from between the
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
@@ -74,9 +75,13 @@ class _Model:
 
 
 class ObjectHistory:
-    """The committed history. It reads the data with the latest code that has its version."""
+    """The committed history. It reads the data with the latest code that has its version.
 
-    def __init__(self) -> None:
+    After ``key_ttl_min`` seconds, the retry of a call may take effect again.
+    """
+
+    def __init__(self, key_ttl_min: float = math.inf) -> None:
+        self._key_ttl_min = key_ttl_min
         #: The store after each log index.
         self.stores = [Store({})]
         #: Whether a recovery has discarded committed entries.
@@ -85,8 +90,8 @@ class ObjectHistory:
         # The number of events after each log index, and the model after each number of events.
         self._lengths = [0]
         self._models = [_Model()]
-        # By call: the number of events before its own.
-        self._positions: dict[int, int] = {}
+        # By call: the number of events before each of its own.
+        self._positions: dict[int, list[int]] = {}
         # By call: the number of attempts that have not definitely failed.
         self._attempts: dict[int, int] = {}
         self._views = [View(shared_catalog(code), lambda: self.stores[-1], lambda: 0.0) for code in (2, 3)]
@@ -144,8 +149,12 @@ class ObjectHistory:
         events: list[Event] = self._bank.journal[self.length :]
         for event in events:
             if event.kind not in ("ring", "upgrade"):
-                if self._positions.setdefault(event.call, self.length) != self.length:
-                    raise Violation("at most once", f"a call takes effect twice: {event}")
+                positions = self._positions.setdefault(event.call, [])
+                if positions:
+                    age = event.time - self._models[positions[-1] + 1].event.time
+                    if age < self._key_ttl_min - 1e-5 or len(positions) >= self._attempts[event.call]:
+                        raise Violation("at most once", f"a call takes effect twice: {event}")
+                positions.append(self.length)
                 if not self._attempts[event.call]:
                     raise Violation("outcome", f"a call takes effect after it has definitely failed: {event}")
             self._models.append(self._models[-1].after(event))
@@ -167,7 +176,8 @@ class ObjectHistory:
         """Forget the entries that a recovery has discarded."""
         self.is_recovered, self._revision_before_recovery = True, self.stores[-1].revision
         del self.stores[index + 1 :], self._lengths[index + 1 :], self._models[self._lengths[-1] + 1 :]
-        self._positions = {call: position for call, position in self._positions.items() if position < self.length}
+        for positions in self._positions.values():
+            positions[:] = [position for position in positions if position < self.length]
 
     # --- the callers --------------------------------------------------------------------------------------------------
 
@@ -178,13 +188,13 @@ class ObjectHistory:
     def on_failure(self, call: int, error: Exception) -> None:
         """Record that an attempt has failed with an error that promises that nothing was changed."""
         self._attempts[call] -= 1
-        if not self._attempts[call] and call in self._positions:
+        if not self._attempts[call] and self._positions.get(call):
             raise Violation("outcome", f"call {call} has taken effect, but fails with {error!r}")
 
     def on_result(self, call: int, before: Audit, event: Event) -> None:
         """Check that a result is that of the execution that was committed."""
-        position = self._positions.get(call)
-        if position is None or self._models[position + 1].event != event:
+        position = next((each for each in self._positions.get(call, ()) if self._models[each + 1].event == event), None)
+        if position is None:
             raise Violation("outcome", f"call {call} returns {event}, which is not committed")
         self.check_read(f"call {call}", before, position)
 

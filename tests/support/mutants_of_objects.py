@@ -7,7 +7,7 @@ from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.caller.direct import BlockingPath, DirectPath
 from zmqraft.replicated.caller.keeper import LeaseKeeper
 from zmqraft.replicated.caller.session import CallSession
-from zmqraft.replicated.leader import migration, scheduler, timer_runner
+from zmqraft.replicated.leader import migration, scheduler, sessions, timer_runner
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.executor import Executor
 from zmqraft.replicated.leader.invoker import Invoker
@@ -125,6 +125,12 @@ OBJECTS = (
             "unit/replicated/caller/test_requests.py::test_refusal_is_definite_unless_earlier_attempt_may_have_run",
             {"first": None, "second": Status.SESSION_EXPIRED, "error": OutcomeUnknownError},
         ),
+    ),
+    Mutant(
+        "objects: an idempotency key is evicted before its guaranteed minimum",
+        "",
+        changed(sessions, "evict_keys", "limits.idempotency_ttl_min * 1e6 > now_us", "0 > now_us"),
+        "unit/replicated/leader/test_quotas.py::test_keeps_keys_for_the_guaranteed_minimum",
     ),
     Mutant(
         "objects: an idempotency key is forgotten",

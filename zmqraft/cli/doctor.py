@@ -15,7 +15,7 @@ from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.protocol.keys import check_private
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
-from zmqraft.server.monitor.object_checks import describe_queues
+from zmqraft.server.monitor.object_checks import describe_key_window, describe_queues
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 
 #: The exit status if the cluster cannot accept writes.
@@ -71,6 +71,8 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
         summary += f" {scrubs}"
     if not findings:
         summary += " No problems found."
+    if (window := describe_key_window(cluster)) is not None:
+        summary += f"\nIdempotency keys: {window}."
     for path, backlog in describe_queues(cluster).items():
         summary += f"\nJobs in {path}: {backlog}."
     return summary, [_refine(each, address) for each in findings]

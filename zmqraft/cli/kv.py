@@ -36,7 +36,9 @@ _revision_option = click.option(
     help="Only if KEY has this revision (see get --json). 0 requires that it does not exist.",
 )
 _idempotency_key_option = click.option(
-    "--idempotency-key", metavar="TEXT", help="Retries with the same TEXT are applied at most once."
+    "--idempotency-key",
+    metavar="TEXT",
+    help="Retries with the same TEXT are applied at most once, within idempotencyTtlMin (by default, 10 minutes).",
 )
 
 

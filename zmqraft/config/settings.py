@@ -147,7 +147,8 @@ class CompactSettings(Section):
         after_bytes: The size of new entries, in bytes, that triggers a snapshot. If the previous snapshot is larger,
             its size applies instead. A nearly full disk triggers a snapshot earlier. None disables automatic
             compaction, unless ``after_entries`` is set. Replicated objects use `ObjectLimits.history_size` instead.
-        after_entries: The number of new entries that also triggers a snapshot. None means no limit.
+        after_entries: The number of new entries that also triggers a snapshot. None means no limit. Members take
+            turns, so they typically exceed either threshold by up to a quarter.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
             ``"auto"`` is 0, or None if `Settings.request_id_ttl` is None.
         keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
@@ -319,6 +320,10 @@ class WebMonitorSettings(Section):
         return replace(self, enable=True, proto=proto, host=host, port=port)
 
 
+class _Default(float):
+    """The value of a setting that the user has not set. Unlike None, it also tells readers the actual value."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ObjectLimits(Section):
     """Time and size limits for replicated objects. Use the same limits on all members: the leader's apply.
@@ -328,8 +333,11 @@ class ObjectLimits(Section):
         command_timeout: Seconds after which a command or query is aborted.
         upgrade_timeout: Seconds after which `~zmqraft.Replicated.upgrade` is aborted.
         upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB.
-        idempotency_ttl: Seconds for which the result of a call with an idempotency key is kept.
-        idempotency_size: The quota for those keys and results, in bytes. Beyond it, new keys are refused.
+        idempotency_ttl: Seconds for which the result of a call with an idempotency key is kept, while there is room.
+        idempotency_ttl_min: Seconds for which it is guaranteed to be kept. The default is 10 minutes, or
+            ``idempotency_ttl`` if that is given.
+        idempotency_size: The quota for those keys and results, in bytes. When it is full, the oldest keys are evicted.
+            If none is older than ``idempotency_ttl_min``, new keys are refused.
         session_ttl: Seconds after which an idle client session expires.
         session_count: The maximum number of client sessions. Beyond it, the least recently used ones expire.
         history_ttl: Seconds for which the log retains transactions, unless they exceed ``history_size``.
@@ -337,7 +345,7 @@ class ObjectLimits(Section):
             twice as many.
 
     Raises:
-        ConfigurationError: A value is not a positive number.
+        ConfigurationError: A value is not a positive number, or ``idempotency_ttl_min`` exceeds ``idempotency_ttl``.
     """
 
     _PREFIX = "objectLimits."
@@ -346,12 +354,25 @@ class ObjectLimits(Section):
     command_timeout: float = duration(5.0)
     upgrade_timeout: float = duration(60.0)
     upgrade_size: int = setting(100 * _MIB, _count)
-    idempotency_ttl: float = duration(86_400.0, max_ms=INTEGER_MAX)
+    idempotency_ttl: float = duration(_Default(86_400), max_ms=INTEGER_MAX)
+    idempotency_ttl_min: float = duration(_Default(600), max_ms=INTEGER_MAX)
     idempotency_size: int = setting(64 * _MIB, _count)
     session_ttl: float = duration(3600.0, max_ms=INTEGER_MAX)
     session_count: int = setting(10_000, _count)
     history_ttl: float = duration(86_400.0, max_ms=INTEGER_MAX)
     history_size: int = setting(32 * _MIB, _count)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        ttl = self.idempotency_ttl
+        ttl_min = self.idempotency_ttl_min
+        if isinstance(ttl, _Default):
+            self._set("idempotency_ttl", _Default(max(ttl, ttl_min)))
+        elif isinstance(ttl_min, _Default):
+            # An explicit promise is never shortened.
+            self._set("idempotency_ttl_min", _Default(ttl))
+        elif ttl_min > ttl:
+            raise self.error("idempotency_ttl_min", f"must be at most idempotencyTtl, {ttl:g} s, not {ttl_min:g} s")
 
 
 def _bytes(value: object) -> bytes:

@@ -217,6 +217,9 @@ def test_idempotency_quota(hosts: Hosts) -> None:
     peer = hosts.deploy("a", office := Office(), idempotency_size=50)
     peer.options(idempotency_key="order").apply(office.add, 1)
     hosts.expect("idempotency quota")
+    # The same full quota is normal once the window is twice the minimum.
+    hosts.deploy("a", Office(), idempotency_size=50, idempotency_ttl_min=0.001)
+    hosts.expect()
 
 
 def test_failed_migration_and_rollback_after_upgrade(hosts: Hosts) -> None:

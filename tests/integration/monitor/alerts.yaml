@@ -44,6 +44,18 @@ tests:
       - {series: 'zmqraft_objects_outdated{instance="a:80", peer="a"}', values: "0x530"}
       - {series: 'zmqraft_idempotency_bytes{instance="a:80", peer="a"}', values: "10x30 90x500"}
       - {series: 'zmqraft_idempotency_limit_bytes{instance="a:80", peer="a"}', values: "100x530"}
+      - {series: 'zmqraft_idempotency_window_seconds{instance="a:80", peer="a"}', values: "1100x530"}
+      - {series: 'zmqraft_idempotency_window_min_seconds{instance="a:80", peer="a"}', values: "600x530"}
+      # This cluster's quota for keys is full, but they are kept for long enough.
+      - {series: 'zmqraft_idempotency_bytes{job="busy"}', values: "100x530"}
+      - {series: 'zmqraft_idempotency_limit_bytes{job="busy"}', values: "100x530"}
+      - {series: 'zmqraft_idempotency_window_seconds{job="busy"}', values: "1300x530"}
+      - {series: 'zmqraft_idempotency_window_min_seconds{job="busy"}', values: "600x530"}
+      # Its state is at 16% of the quota, which it will fill in 23 hours. Another one needs 26 hours.
+      - {series: 'zmqraft_objects_bytes{job="busy"}', values: "1000+1x530"}
+      - {series: 'zmqraft_objects_limit_bytes{job="busy"}', values: "9790x530"}
+      - {series: 'zmqraft_objects_bytes{job="calm"}', values: "1000+1x530"}
+      - {series: 'zmqraft_objects_limit_bytes{job="calm"}', values: "10870x530"}
       - {series: 'zmqraft_objects_bytes{instance="a:80", peer="a"}', values: "10x30 90x500"}
       - {series: 'zmqraft_objects_limit_bytes{instance="a:80", peer="a"}', values: "100x530"}
       - {series: 'zmqraft_jobs{instance="a:80", peer="a", queue="q", state="dead"}', values: "0x30 1x500"}
@@ -77,6 +89,7 @@ tests:
           - {labels: '{alertname="ZmqraftOrphanedData"}', value: 1}
           - {labels: '{alertname="ZmqraftAbandonedThreads"}', value: 1}
           - {labels: '{alertname="ZmqraftIdempotencyQuota"}', value: 1}
+          - {labels: '{alertname="ZmqraftStateFilling"}', value: 2}
           - {labels: '{alertname="ZmqraftStateQuota"}', value: 1}
           - {labels: '{alertname="ZmqraftJobBacklog"}', value: 1}
           - {labels: '{alertname="ZmqraftDeadLetters"}', value: 1}

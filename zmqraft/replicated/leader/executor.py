@@ -83,7 +83,7 @@ _ENTRY_SIZE: Final = 256 * 1024
 _ENTRY_SECONDS: Final = 0.005
 #: Seconds for which one batch may run. Its remaining calls are then skipped, so that other callers get their turn.
 _SLICE_SECONDS: Final = 0.05
-#: The maximum number of idempotency keys or sessions that expire in one round.
+#: The maximum number of idempotency keys or sessions that expire in one round, or are evicted for one call.
 _CHUNK: Final = 256
 #: The executor pauses while its uncommitted entries exceed this many bytes.
 _UNCOMMITTED_SIZE_MAX: Final = 16 * 1024 * 1024
@@ -317,7 +317,8 @@ class Executor:
             self._propose()
             term_age = now - self._clock.started_at
             self._tick_at = now + min(max(term_age, _TICK_MIN), _TICK_MAX)
-        # This comes after the proposal, so that it does not delay the callers.
+        # These come after the proposal, so that they do not delay the callers.
+        current.log_quotas(now)
         if needs_maintenance:
             self._schedule_maintenance()
 
@@ -481,8 +482,10 @@ class Executor:
         """
         if key is not None:
             try:
-                result = sessions.recall(self._round.spaces, key, name, code, self._services.limits)
-            except (IdempotencyKeyError, DecodeError) as error:
+                result = sessions.recall(self._round.spaces, key, name, code)
+                if result is None and not self._round.make_room_for_key(name, _CHUNK):
+                    return SKIPPED  # The caller sends it again, and the eviction continues.
+            except (IdempotencyKeyError, DecodeError, QuotaExceededError) as error:
                 return refusal(error)
             if result is not None:
                 return result

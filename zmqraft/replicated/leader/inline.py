@@ -14,7 +14,7 @@ from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRe
 from zmqraft.replicated.leader.invoker import Invoker
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import TimedCall
-from zmqraft.replicated.messages import Commands, Invocation, OpenSession, Operation, Status
+from zmqraft.replicated.messages import SKIPPED, Commands, Invocation, OpenSession, Operation, Status
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
@@ -118,8 +118,9 @@ class InlineLeader:
             self._batch_number += 1
             batch = Commands(self._session_id, self._batch_number, member_id=None, calls=[invocation])
             status, results = self.request(batch)
-            if status is Status.OK:
+            if status is not Status.OK:
+                # There is no client session yet, or it has expired.
+                _, self._session_id = self.request(OpenSession())
+                self._batch_number = 0
+            elif results[0] != SKIPPED:
                 return cast(bytes, results[0])
-            # There is no client session yet, or it has expired.
-            _, self._session_id = self.request(OpenSession())
-            self._batch_number = 0

@@ -19,6 +19,7 @@ from zmqraft.errors import (
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.leader import sessions
 from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.quotas import QuotaLog
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.codec import Versioning
@@ -97,6 +98,10 @@ class Round:
         self._shortage = shortage
         # Use a seeded generator, because the system's generator would make a system call and release the GIL per entry.
         self._entry_ids = Random(services.random.getrandbits(128))
+        peer_id = services.peer_id
+        self._state_quota = QuotaLog(peer_id, "state_size", "commands that make the state grow are refused")
+        self._key_quota = QuotaLog(peer_id, "idempotency_size", "keys older than idempotency_ttl_min are evicted")
+        self._session_quota = QuotaLog(peer_id, "session_count", "the least recently used sessions are evicted")
 
     def read_clock(self, now: float) -> bool:
         """Advance the clocks, and return whether the cluster time is known. Once known, it stays known."""
@@ -154,12 +159,37 @@ class Round:
                 f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
             )
         if growth > 0 and self.state_size >= quota * usage_max:
-            return QuotaExceededError(
+            error = QuotaExceededError(
                 f"{name} changed nothing, because the state uses {self.state_size / quota:.0%} of its quota of "
                 f"{quota:,} bytes. The largest parts are {describe_largest(self.spaces)}. Delete data until it is "
                 f"below {usage_max:.0%}, or raise ObjectLimits.state_size on all members"
             )
+            self._state_quota.on_refusal(error, usage_max)
+            return error
         return None
+
+    def make_room_for_key(self, name: str, count_max: int) -> bool:
+        """Evict up to ``count_max`` idempotency keys if their quota is full. See `sessions.evict_keys`."""
+        limits = self._services.limits
+        if self.space(sessions.KEYS).size < limits.idempotency_size:
+            return True
+        writes = WriteSet(self.spaces)
+        try:
+            has_room = sessions.evict_keys(writes, name, self.time_us, limits, count_max)
+        except QuotaExceededError as error:
+            self._key_quota.on_refusal(error, usage_max=1.0)
+            raise
+        window = sessions.key_window(self.space(sessions.KEYS), self.time_us, limits)
+        self._key_quota.on_eviction(f"idempotency keys are now kept for {window:.0f} s, and a later retry runs again")
+        self.add_writes(writes)
+        return has_room
+
+    def log_quotas(self, now: float) -> None:
+        """Log the quotas whose level has changed."""
+        limits = self._services.limits
+        self._state_quota.update(self.state_size / limits.state_size, now)
+        self._key_quota.update(self.space(sessions.KEYS).size / limits.idempotency_size, now)
+        self._session_quota.update(sessions.session_usage(self.space(sessions.SESSIONS), limits), now)
 
     def savepoint(self) -> Savepoint:
         """Return the current point of the round, for `roll_back`."""

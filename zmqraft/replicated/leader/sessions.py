@@ -18,8 +18,9 @@ from typing import Any, Final, TypeAlias
 import msgpack
 
 from zmqraft.config.settings import ObjectLimits
-from zmqraft.errors import DecodeError, IdempotencyKeyError
+from zmqraft.errors import DecodeError, IdempotencyKeyError, QuotaExceededError
 from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.leader.quotas import USAGE_HIGH
 from zmqraft.replicated.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
@@ -62,11 +63,11 @@ def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us:
     if stored.length > limits.session_count or stored.size > _SESSIONS_SIZE_MAX:
         oldest_first = sorted((_written_us(record), key) for key, record in stored.items())
         for _, key in oldest_first:
-            if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
+            if key != session_id and session_usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
                 writes.put(SESSIONS, key, data=None)
 
 
-def _usage(sessions: Space, limits: ObjectLimits) -> float:
+def session_usage(sessions: Space, limits: ObjectLimits) -> float:
     """Return the used fraction of the fuller one of the two quotas for sessions."""
     return max(sessions.length / limits.session_count, sessions.size / _SESSIONS_SIZE_MAX)
 
@@ -91,6 +92,40 @@ def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) 
     return True
 
 
+def evict_keys(writes: WriteSet, name: str, now_us: int, limits: ObjectLimits, count_max: int) -> bool:
+    """Delete the oldest idempotency keys until their quota has room for the call ``name``, but at most ``count_max``.
+
+    Returns:
+        Whether there is room now.
+
+    Raises:
+        QuotaExceededError: The remaining keys are younger than the guaranteed minimum.
+    """
+    keys = writes.space(KEYS)
+    for key in islice(keys.keys(), count_max):
+        if _written_us(keys.get(key)) + limits.idempotency_ttl_min * 1e6 > now_us:
+            rate = keys.length * limits.idempotency_size / keys.size / limits.idempotency_ttl_min
+            raise QuotaExceededError(
+                f"{name} was not run, because the idempotency keys of the last {limits.idempotency_ttl_min:g} s fill "
+                f"their quota of {limits.idempotency_size:,} bytes, which fits {rate:.3g} new keys per second. Raise "
+                "ObjectLimits.idempotency_size or lower idempotency_ttl_min on all members, or return smaller results"
+            )
+        writes.put(KEYS, key, data=None)
+        if writes.space(KEYS).size < limits.idempotency_size:
+            return True
+    return False
+
+
+def key_window(keys: Space, now_us: int, limits: ObjectLimits) -> float:
+    """Return the seconds for which idempotency keys are kept. Near the quota, that is an estimate at the past rate."""
+    usage = keys.size / limits.idempotency_size
+    if usage <= USAGE_HIGH:
+        return float(limits.idempotency_ttl)
+    oldest_age = (now_us - _written_us(keys.get(next(keys.keys())))) / 1e6
+    window = oldest_age / min(usage, 1)
+    return float(min(max(window, limits.idempotency_ttl_min), limits.idempotency_ttl))
+
+
 def shift(writes: WriteSet, name: str, step_us: int) -> None:
     """Move back the time at the start of each record in the space ``name``.
 
@@ -113,22 +148,16 @@ def scoped(key: bytes, caller: Caller) -> bytes:
     return bytes([first_byte]) + key[1:]
 
 
-def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
+def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
     ``key`` is the hash of the idempotency key, followed by the fingerprint of the call.
 
     Raises:
-        IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
+        IdempotencyKeyError: The key was used for another call.
         DecodeError: The result was stored under another version than the one in the caller's encoded ``code``.
     """
-    keys = spaces.get(KEYS, EMPTY)
-    if (record := keys.get(key[:KEY_SIZE])) is None:
-        if keys.size >= limits.idempotency_size:
-            raise IdempotencyKeyError(
-                f"{name} was not run: the idempotency keys have exhausted their quota of {limits.idempotency_size} "
-                "bytes; raise ObjectLimits.idempotency_size, or lower idempotency_ttl"
-            )
+    if (record := spaces.get(KEYS, EMPTY).get(key[:KEY_SIZE])) is None:
         return None
     version, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
     caller = decode_code(code)

@@ -81,6 +81,8 @@ _OBJECT_GAUGES: Final = (
     ("sessions", "Number of client sessions.", "sessions"),
     ("idempotency_bytes", "Size of the stored idempotency keys and their results.", "idempotencySize"),
     ("idempotency_limit_bytes", "Quota for idempotency keys and their results.", "idempotencySizeMax"),
+    ("idempotency_window_seconds", "Time for which idempotency keys are kept.", "idempotencyWindowSeconds"),
+    ("idempotency_window_min_seconds", "The guaranteed minimum of that time.", "idempotencyWindowMinSeconds"),
     ("abandoned_threads", "Number of threads that still run an aborted command or query.", "abandonedThreads"),
 )
 _TABLE_GAUGES: Final = (

@@ -211,13 +211,28 @@ def quotas(cluster: Cluster) -> Iterator[Finding]:
             blocks_writes=state_usage >= 1,
         )
     key_usage = objects["idempotencySize"] / objects["idempotencySizeMax"]
-    if key_usage > _QUOTA_USAGE_MAX:
+    window = objects["idempotencyWindowSeconds"]
+    window_min = objects["idempotencyWindowMinSeconds"]
+    # A full quota is normal, as long as there are old keys to evict.
+    if key_usage > _QUOTA_USAGE_MAX and window < 2 * window_min:
         yield Finding(
             "idempotency quota",
             (),
-            f"Idempotency keys use {key_usage:.0%} of their quota. At 100%, calls with a new key are refused.",
-            "Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members, or return smaller results.",
+            f"Idempotency keys use {key_usage:.0%} of their quota, and are kept for {window:,.0f} s. Once the keys of "
+            f"the guaranteed {window_min:,.0f} s fill it, calls with a new key are refused.",
+            "Raise ObjectLimits.idempotency_size or lower idempotency_ttl_min on all members, or return smaller "
+            "results.",
         )
+
+
+def describe_key_window(cluster: Cluster) -> str | None:
+    """Return for how long idempotency keys are kept, if their quota is nearly full."""
+    objects = cluster.leader_objects or {}
+    with contextlib.suppress(*STATUS_ERRORS):
+        if objects["idempotencySize"] > _QUOTA_USAGE_MAX * objects["idempotencySizeMax"]:
+            window = objects["idempotencyWindowSeconds"]
+            return f"kept for {window:,.0f} s (guaranteed: {objects['idempotencyWindowMinSeconds']:,.0f} s)"
+    return None
 
 
 def _job_queues(cluster: Cluster) -> Any:

@@ -13,7 +13,7 @@ import pytest
 
 from support.executors import START_US, WRITER, Leader
 from zmqraft import KeyValue, Replicated, command, query
-from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError
+from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError, QuotaExceededError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.leader import sessions
@@ -242,7 +242,7 @@ def test_failed_call_does_not_use_up_its_key(leader: Leader, account: Account) -
 def test_full_quota_refuses_only_new_keys() -> None:
     leader = Leader(account := Account(), idempotency_size=1000)
     leader.apply(account.dump, 1000, key="old")
-    with pytest.raises(IdempotencyKeyError, match=r"not run.*idempotency_size"):
+    with pytest.raises(QuotaExceededError, match=r"not run.*idempotency_size"):
         leader.apply(account.add, 1, key="new")
     assert leader.apply(account.dump, 1000, key="old") == bytes(1000)
     assert leader.apply(account.add, 1) == 2
