@@ -332,7 +332,8 @@ class ObjectLimits(Section):
         state_size: The quota for the encoded state, in bytes. Beyond it, commands that make the state grow are refused.
         command_timeout: Seconds after which a command or query is aborted.
         upgrade_timeout: Seconds after which `~zmqraft.Replicated.upgrade` is aborted.
-        upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB.
+        upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB. An upgrade may
+            take 8 times this size in memory, or 400 MiB if that is more.
         idempotency_ttl: Seconds for which the result of a call with an idempotency key is kept, while there is room.
         idempotency_ttl_min: Seconds for which it is guaranteed to be kept. The default is 10 minutes, or
             ``idempotency_ttl`` if that is given.
@@ -353,7 +354,7 @@ class ObjectLimits(Section):
     state_size: int = setting(256 * _MIB, _count)
     command_timeout: float = duration(5.0)
     upgrade_timeout: float = duration(60.0)
-    upgrade_size: int = setting(100 * _MIB, _count)
+    upgrade_size: int = setting(48 * _MIB, _count)
     idempotency_ttl: float = duration(_Default(86_400), max_ms=INTEGER_MAX)
     idempotency_ttl_min: float = duration(_Default(600), max_ms=INTEGER_MAX)
     idempotency_size: int = setting(64 * _MIB, _count)
