@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise, product
 from random import Random
 from typing import Any
 
@@ -14,6 +15,7 @@ from simulator.cluster import SimulatedCluster
 from simulator.disk import DISK_SIZE
 from zmqraft.api import StateMachineBase
 from zmqraft.config.settings import CompactSettings, DataSettings
+from zmqraft.server.host.compaction import next_turn
 
 MIB = 1 << 20
 ENTRY_SIZE = MIB // 4
@@ -112,6 +114,43 @@ def test_large_state_is_saved_less_often() -> None:
     assert cluster.peer.machine.snapshot_count == 1
     cluster.write(0.5 * MIB)
     assert cluster.peer.machine.snapshot_count == 2
+
+
+@pytest.mark.parametrize(
+    "compact", [CompactSettings(after_bytes=4000), CompactSettings(after_entries=30)], ids=["bytes", "entries"]
+)
+def test_members_never_take_snapshots_together(compact: CompactSettings) -> None:
+    cluster = SimulatedCluster(3, request_id_ttl=60.0, request_id_ttl_accept_margin=30.0)
+    times = []
+
+    class Timed(Complete):
+        def snapshot(self):
+            times.append(cluster.now)
+            return b""
+
+    cluster.make_machine = lambda peer: Timed()
+    for peer in cluster.peers.values():
+        peer.settings = replace(peer.settings, data=DataSettings("/data", compact=compact))
+    client = SimulatedClient(cluster, "c", Random(1), timeout=1.0, command=lambda _: bytes(100))
+    client.stop()
+    cluster.start()
+    cluster.run_until(cluster.leader, 10.0)
+    for _ in range(200):
+        client.update()
+        cluster.run_until(lambda: client.is_idle, 20.0, "the write")
+        cluster.run(1.5)
+    assert len(times) >= 15
+    assert min(later - earlier for earlier, later in pairwise(times)) > 1
+
+
+@pytest.mark.parametrize("members", ["ab", "abc", "abcd", "abcde"])
+def test_turns_are_apart_even_if_the_intervals_differ(members: str) -> None:
+    owners: dict[int, str] = {}
+    for member, interval, index in product(members, range(400_000, 900_000, 50_000), range(1, 10**6, 9973)):
+        turn = next_turn(member, members, index, interval)
+        assert index <= turn <= index + interval / 4
+        assert owners.setdefault(turn, member) == member
+    assert min(later - earlier for earlier, later in pairwise(sorted(owners))) >= 16_384
 
 
 def test_compacts_early_when_space_is_short() -> None:

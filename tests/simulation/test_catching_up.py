@@ -30,7 +30,7 @@ class LaggingCluster(SimulatedCluster):
     """Three members with a key-value store that is overwritten at `WRITE_RATE`. One of them is down."""
 
     def __init__(self) -> None:
-        super().__init__(3)
+        super().__init__(3, seed=2)
         self.limits.catch_up_margin = 0
         self.callers: dict[str, SimulatedObjectPeer] = {}
         self.processes: list[Process] = []

@@ -10,6 +10,7 @@ new snapshot.
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from zmqraft.api import LogBase
@@ -25,25 +26,25 @@ _STATE_RATIO: Final = 4
 
 
 class History:
-    """Decides when to compact a log. The random ``jitter``, from 0 to 1, keeps members from compacting together."""
+    """Decides when to compact a log."""
 
-    def __init__(self, log: LogBase, limits: ObjectLimits, jitter: float) -> None:
+    def __init__(self, log: LogBase, limits: ObjectLimits) -> None:
         self._log = log
         self._limits = limits
-        # The jitter raises the size limit by up to 25%.
-        self._size_factor = 1 + jitter / 4
         # The last index that `_time_from` looked up, and the time of its entry.
         self._cached_index = 0
         self._cached_time_us = 0
 
-    def wants_snapshot(self, state: State, wall_seconds: float) -> bool:
-        """Return whether to take a snapshot of ``state``."""
+    def fullness(self, state: State, wall_seconds: float) -> float:
+        """Return the size of the history as a fraction of its limit, or infinity if the history is too old."""
         first = self._log.first_index
         last = state.position.log_index
         if last < first:
-            return False
-        size_max = self._size_factor * max(self._limits.history_size, state.store.size / _STATE_RATIO)
-        return self._log.size_between(first, last) >= size_max or self._is_expired(first, state, wall_seconds)
+            return 0.0
+        if self._is_expired(first, state, wall_seconds):
+            return math.inf  # An idle cluster would never reach this member's turn.
+        size_max = max(self._limits.history_size, state.store.size / _STATE_RATIO)
+        return self._log.size_between(first, last) / size_max
 
     def retains(self, index: int, state: State, wall_seconds: float) -> bool:
         """Return whether the history still needs the entries up to ``index``."""

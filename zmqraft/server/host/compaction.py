@@ -18,6 +18,9 @@ on space ignores the state machine's wish to retain entries, and takes a snapsho
 An application's state machine does not report its size, so the size of its last snapshot serves as the estimate. The
 next snapshot is due when the log has grown by that size. So snapshots cost about as many disk writes as the log does.
 
+A snapshot can pause its peer. All members have the same log and thresholds, so they would pause together, and no quorum
+would be left. So a member whose snapshot is due waits for its *turn*: a log index that no other member uses.
+
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
 """
@@ -32,7 +35,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,6 +63,8 @@ _GAIN_MIN = 1 << 20
 _EARLY_INTERVAL = 10.0
 #: The minimum size in bytes that a snapshot is assumed to need, if the state machine does not report its size.
 _ESTIMATE_MIN = 1 << 20
+#: At this multiple of a threshold, a snapshot no longer waits for its turn. Entries may have become much larger.
+_FULLNESS_MAX = 1.5
 #: The size of each write to a snapshot, in bytes.
 _CHUNK_SIZE = 1 << 18
 #: Minimum seconds of snapshot writing between pauses.
@@ -119,8 +124,8 @@ class CompactedMachine(Protocol):
 
     has_snapshots: bool
 
-    def wants_snapshot(self, wall_seconds: float) -> bool:
-        """See `HostedMachine.wants_snapshot`."""
+    def log_fullness(self, wall_seconds: float) -> float:
+        """See `HostedMachine.log_fullness`."""
 
     def snapshot_size(self) -> int:
         """See `HostedMachine.snapshot_size`."""
@@ -204,6 +209,8 @@ class Compactor:
         self._retry_at = -math.inf
         # When the last automatic snapshot was begun.
         self._begun_at = -math.inf
+        # The index at which the snapshot that is due begins, or None if none is due.
+        self._turn: int | None = None
         # Whether the state machine has provided no snapshot when it was last asked.
         self._is_declined = False
         # The last rejection that was logged.
@@ -354,6 +361,7 @@ class Compactor:
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
         elif deferred is None and self._is_due(now):
             self._begun_at = now
+            self._turn = None
             self._begin(_Compaction(), self._compact_from_state)
         elif self._compact.watch:
             self._begin(_Compaction(install=True), self._install)
@@ -451,7 +459,6 @@ class Compactor:
 
     def _is_due(self, now: float) -> bool:
         """Return whether to take a snapshot without a request."""
-        compact = self._compact
         log = self._log
         applied = self._engine.last_applied
         if self._is_declined and not self._machine.has_snapshots:
@@ -465,13 +472,25 @@ class Compactor:
             size = self._expected_size()
             if size > 0:
                 return self._is_due_early(now, applied, size)
-        if self._machine.wants_snapshot(self._host.wall_seconds()):
-            return True
+        fullness = self._log_fullness(applied)
+        if fullness < 1:
+            self._turn = None
+            return False
+        if self._turn is None:
+            members = self._engine.raft.configuration.urls
+            self._turn = next_turn(self._id, members, applied, interval=applied - log.snapshot.index)
+        return applied >= self._turn or fullness >= _FULLNESS_MAX
+
+    def _log_fullness(self, applied: int) -> float:
+        """Return the growth of the log as a fraction of the nearest threshold."""
+        compact = self._compact
+        fullness = self._machine.log_fullness(self._host.wall_seconds())
         if self._is_automatic and compact.after_bytes is not None:
             size_max = max(compact.after_bytes, self._estimated_size())
-            if self._growth.size_until(applied) >= size_max:
-                return True
-        return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
+            fullness = max(fullness, self._growth.size_until(applied) / size_max)
+        if compact.after_entries is not None:
+            fullness = max(fullness, (applied - self._log.snapshot.index) / compact.after_entries)
+        return fullness
 
     def _is_due_early(self, now: float, applied: int, size: int) -> bool:
         """Return whether a snapshot of ``size`` bytes fits on a nearly full disk, and would free enough space."""
@@ -700,6 +719,22 @@ class _LogGrowth:
             self._size += self._log.size_between(self._counted_index + 1, applied)
             self._counted_index = applied
         return self._size
+
+
+def next_turn(member: str, members: Collection[str], index: int, interval: int) -> int:
+    """Return a member's first turn from ``index`` on, for a snapshot that is due after ``interval`` entries.
+
+    The wait is at most a quarter of the interval. Turns are multiples of a power of two, and their remainder by an odd
+    number identifies the member. So two members are at least a step apart, even if their intervals differ.
+    """
+    modulus = len(members) | 1
+    step_max = interval // (4 * modulus)
+    if member not in members or modulus == 1 or step_max == 0:
+        return index
+    step = 1 << (step_max.bit_length() - 1)
+    rank = sorted(members).index(member)
+    multiples = itertools.count(index + -index % step, step)
+    return next(turn for turn in multiples if turn % modulus == rank)
 
 
 def _limited(state: bytes | Iterable[bytes], size_max: float) -> Iterator[bytes]:

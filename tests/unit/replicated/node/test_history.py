@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,22 +36,21 @@ def state(index: int, size: int = 0) -> State:
 
 def test_snapshot_is_due_when_entries_outweigh_limit_and_state(log: FileLog) -> None:
     limits = ObjectLimits(history_size=5000)
-    history = History(log, limits, 0)
-    assert [history.wants_snapshot(state(index), 0) for index in (0, 4, 5)] == [False, False, True]
-    assert [history.wants_snapshot(state(index, 32_000), 0) for index in (7, 8)] == [False, True]
-    assert [History(log, limits, 1).wants_snapshot(state(index), 0) for index in (5, 7)] == [False, True]
+    history = History(log, limits)
+    assert [history.fullness(state(index), 0) >= 1 for index in (0, 4, 5)] == [False, False, True]
+    assert [history.fullness(state(index, 32_000), 0) >= 1 for index in (7, 8)] == [False, True]
 
 
 def test_history_of_idle_cluster_expires(log: FileLog) -> None:
-    history = History(log, ObjectLimits(history_ttl=100), 0)
-    assert [history.wants_snapshot(state(10), now) for now in (101, 102)] == [False, True]
+    history = History(log, ObjectLimits(history_ttl=100))
+    assert [history.fullness(state(10), now) == math.inf for now in (101, 102)] == [False, True]
     assert [history.retains(index, state(10), 105) for index in (5, 6, 10)] == [False, True, True]
 
 
 def test_entries_before_first_transaction_do_not_expire(log: FileLog) -> None:
-    assert not History(log, ObjectLimits(), 0).wants_snapshot(State(Position(b"", 1, 1)), 2e9)
+    assert History(log, ObjectLimits()).fullness(State(Position(b"", 1, 1)), 2e9) < 1
 
 
 def test_retains_entries_until_later_ones_are_a_full_history(log: FileLog) -> None:
-    history = History(log, ObjectLimits(history_size=5000), 0)
+    history = History(log, ObjectLimits(history_size=5000))
     assert [history.retains(3, state(index), 0) for index in (3, 7, 8)] == [True, True, False]
