@@ -8,8 +8,11 @@ from msgspec.json import Decoder
 Amount = Annotated[int, Meta(gt=0, le=1_000_000_000)]  # in cents
 
 
-class Message(Struct, tag=True, frozen=True, forbid_unknown_fields=True):
-    """Its JSON has the name of the class, so never rename one."""
+class Message(Struct, tag=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Its JSON has the name of the class, so never rename one.
+
+    The state holds millions of these. With ``gc=False``, garbage collections skip them, and do not pause the peers.
+    """
 
 
 class Deposit(Message, frozen=True):
