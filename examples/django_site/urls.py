@@ -4,7 +4,7 @@ from django.urls import path
 
 
 def visit(request):
-    # Only a POST starts a session, like a login. Otherwise, each request of a crawler would store one.
+    # Only a POST starts a session, so crawlers store none.
     if request.method == "POST" or "visits" in request.session:
         request.session["visits"] = request.session.get("visits", 0) + 1
     cache.add("visits", 0, timeout=None)
