@@ -12,6 +12,7 @@ import click
 
 from bench.harness.options import remove_working_directories
 from bench.harness.processes import SIGNALS, BenchError, kill_all
+from bench.scenarios.aging import aging
 from bench.scenarios.calls import calls
 from bench.scenarios.check import check
 from bench.scenarios.clients import clients
@@ -36,6 +37,7 @@ cli = click.Group(
     help="Benchmark clusters on the loopback interface. The default command is compare.",
     context_settings={"help_option_names": _HELP, "show_default": True},
     commands=[
+        aging,
         calls,
         catch_up,
         check,

@@ -74,6 +74,16 @@ def test_large(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert [line.count("|") for line in page.read_text().splitlines() if "|" in line] == [3] * 13
 
 
+def test_aging(bench: Bench) -> None:
+    pytest.importorskip("django")
+    pytest.importorskip("limits")
+    status, output, errors = bench("aging --items 50 --divisor 128")
+    assert status == 0, errors
+    capacities, memory = output.split("| peak MiB")
+    assert len(re.findall(r"^\| [\w ]+\| +\d+ \| +[\d,]+ \|", capacities, re.M)) == 7
+    assert len(re.findall(r"^\| [\d,]+ of [\d,]+ bytes +(\| +\d+ ){3}\|$", memory, re.M)) == 2
+
+
 @pytest.mark.parametrize("variant", ["machine", "custom-log", "objects"])
 def test_sustained(bench: Bench, variant: str) -> None:
     status, output, errors = bench(f"sustained {variant} --minutes 0.03 --in-flight 5")
