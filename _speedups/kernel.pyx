@@ -518,6 +518,8 @@ cdef class TransactionBase:
         except DecodeError as error:
             self._raise_unreadable(error, path, key)
         self.spend(<Py_ssize_t> self.scope.decoded_size - size_before, path)
+        if self.is_upgrade and key is not None:
+            self._on_upgrade_read(path, key, data, value)
         return value
 
     def pack(self, name):

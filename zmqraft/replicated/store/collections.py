@@ -235,7 +235,7 @@ class Table(MutableMapping[_K, _V]):
         """Replace every value, in key order. Unlike a loop, this keeps only one value in memory at a time.
 
         Each new value is stored at once. So it must be complete, later changes to that instance are not stored, and
-        reading it again does not bring back the old `unknown_fields`. Convert all fields in one call::
+        `unknown_fields` raises RuntimeError if it is read again. Convert all fields in one call::
 
             self.prices.migrate(lambda item, price: Price(100 * unknown_fields(price)["dollars"]))
 
@@ -244,7 +244,7 @@ class Table(MutableMapping[_K, _V]):
 
         Raises:
             ValueError: ``convert`` has returned None for a value that was not None.
-            RuntimeError: Two calls for this table use `unknown_fields` in one upgrade, or the table is read-only.
+            RuntimeError: The table is read-only.
         """
 
         def checked(encoded: bytes, old: Any) -> _V:

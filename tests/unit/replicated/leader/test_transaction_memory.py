@@ -173,12 +173,27 @@ def test_migrate_keeps_one_value_in_memory(store: Store, upgrade_limit: int, fun
     assert code.keys["7"].cents == 700
 
 
-def test_second_migrate_cannot_miss_dropped_fields_silently(store: Store) -> None:
+@pytest.mark.parametrize("first", [convert, convert_in_place, lambda _: CLASSES.new([], 0)])
+@pytest.mark.parametrize("uses_loop", [False, True])
+def test_fields_that_migrate_has_dropped_are_not_read_as_defaults(store: Store, first: Any, uses_loop: bool) -> None:
     def twice(self: Any) -> None:
-        self.table.migrate(lambda _, price: convert_in_place(price))
-        self.table.migrate(lambda _, price: CLASSES.new([], unknown_fields(price).get("dollars", 0)))
+        self.table.migrate(lambda _, price: first(price))
+        if uses_loop:
+            self.total = sum(unknown_fields(price)["dollars"] for price in self.table.values())
+        else:
+            self.table.migrate(lambda _, price: CLASSES.new([], unknown_fields(price).get("dollars", 0)))
 
     assert "convert all in one call" in Leader(upgrade_with(twice), store, types=[CLASSES.new]).executor.failures["App"]
+
+
+def test_second_migrate_reads_the_fields_that_the_first_has_kept(store: Store) -> None:
+    def twice(self: Any) -> None:
+        self.table.migrate(lambda _, price: vars(price).update(cents=0) or price)
+        self.table.migrate(lambda _, price: convert(price))
+
+    code = upgrade_with(twice)
+    assert not Leader(code, store, types=[CLASSES.new]).executor.failures
+    assert code.table[7].cents == 700
 
 
 def test_migrate_refuses_a_function_that_returns_nothing() -> None:
@@ -195,8 +210,10 @@ def test_query_forgets_values_or_fails(store: Store, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(view, "_QUERY_SIZE_MAX", LIMIT // 4)
     Leader(code := app(scan), store, types=[CLASSES.old])
     assert code.read() == 50 * ROW_COUNT
-    # Values with unknown fields must be kept.
     Leader(code := app(scan), store, types=[make_dataclass("Price", ["tags"])])
+    assert code.read() == 50 * ROW_COUNT
+    # Values that cannot carry their unknown fields must be kept.
+    Leader(code := app(scan), store, types=[make_dataclass("Price", ["tags"], slots=True)])
     with pytest.raises(CommandError, match="read it in pages"):
         code.read()
 
