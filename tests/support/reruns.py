@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.process import ALARMING
+from zmqraft.errors import NotLeaderError, RequestTimeoutError
 
 _RERUN_PATHS = ("tests/integration/", "tests/docs/")
 #: The tests that inject faults, and the contract of the log layer.
@@ -23,11 +24,11 @@ _HARMLESS = re.compile(r"""assert \S+(\.state [!=]= "\w+"|\.(leader_id|term|retu
 def _is_harmless(item: pytest.Item, error: pytest.ExceptionInfo[BaseException]) -> bool:
     """Return whether a failure can be the fault of a busy machine, and says nothing about data."""
     if not error.errisinstance((AssertionError, pytest.fail.Exception)):
-        return True
+        return error.errisinstance((OSError, RequestTimeoutError, NotLeaderError, subprocess.TimeoutExpired))
     own_entries = [entry for entry in error.traceback if entry.path == item.path] or error.traceback
     statement = str(own_entries[-1].statement).strip()
     if re.match(r"timed out|did not get", str(error.value)):
-        return not re.search(r" (==|>=|in|is) ", statement)  # Unless it has waited for a value.
+        return not re.search(r" ([=!<>]=|[<>]|in|is) ", statement)  # Unless it has waited for a value.
     return bool(_HARMLESS.fullmatch(statement))
 
 

@@ -6,6 +6,7 @@ import contextlib
 import tracemalloc
 import weakref
 from collections.abc import Callable
+from copy import copy
 from dataclasses import make_dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -181,7 +182,7 @@ def test_fields_that_migrate_has_dropped_are_not_read_as_defaults(store: Store, 
         if uses_loop:
             self.total = sum(unknown_fields(price)["dollars"] for price in self.table.values())
         else:
-            self.table.migrate(lambda _, price: CLASSES.new([], unknown_fields(price).get("dollars", 0)))
+            self.table.migrate(lambda _, price: CLASSES.new([], unknown_fields(copy(price)).get("dollars", 0)))
 
     assert "convert all in one call" in Leader(upgrade_with(twice), store, types=[CLASSES.new]).executor.failures["App"]
 
