@@ -9,6 +9,8 @@ x-peer: &peer
   # Commands such as `zmqraft state` download the cluster's history to a temporary file.
   tmpfs: [/tmp]
   cap_drop: [ALL]
+  # See docs/sizing.md, "Peak memory".
+  mem_limit: 2g
   restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:

@@ -101,7 +101,8 @@ spec:
           resources:
             # No CPU limit, because throttling delays heartbeats.
             requests: {cpu: 250m, memory: 256Mi}
-            limits: {memory: 1Gi}
+            # See docs/sizing.md, "Peak memory". Raise the request as the state grows.
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -43,9 +43,10 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         ("performance", "benchmark | zmqraft"),
         ("performance", "in flight | baseline"),
         ("performance", "client | operations/s"),
+        ("sizing", "item | bytes"),
+        ("sizing", "peak MiB with rows | snapshot"),
         ("sizing", "setup | writes"),
         ("sizing", "1,000,000 keys, 180 s | zmqraft"),
-        ("sizing", "5,000,000 keys, 180 s | zmqraft"),
     ],
 )
 def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None:
