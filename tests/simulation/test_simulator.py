@@ -78,9 +78,15 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.slow
 def test_process_starts_while_only_member_is_corrupted() -> None:
-    result = run_seed(996521423, workload=OBJECTS)
-    assert result.violation is None, result.message
-    assert result.counts["refused starts"], "The seed no longer reaches this case. Search for another."
+    """This seed shrinks the cluster to one member. About a third of the further corruptions hit that member."""
+    seed = 996521423
+    drawn = run_seed(seed, workload=OBJECTS).faults
+    for number in range(50):
+        result = run_seed(seed, [*drawn, Fault("state corruption", 0.35, 0, 0, number)], workload=OBJECTS)
+        assert result.violation is None, result.message
+        if result.counts["refused starts"]:
+            return
+    pytest.fail("The seed no longer reaches this case. Search for another.")
 
 
 def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str:

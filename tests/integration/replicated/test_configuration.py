@@ -16,7 +16,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, printed, run_command, write_config
 from support.local_cluster import wait_for
 from support.process import Process
-from zmqraft import Client, CommandError, ConfigurationError, KeyValue, ObjectLimits, Observer, Peer
+from zmqraft import Client, ConfigurationError, KeyValue, ObjectLimits, Observer, Peer, QuotaExceededError
 from zmqraft.config.loading import load_settings
 
 
@@ -135,7 +135,7 @@ def test_run_finds_module_and_applies_limits(tmp_path: Path, has_app_dir: bool) 
         process.wait_ready()
         with Client.from_config(config, timeout=WAIT_TIMEOUT_S) as client:
             client.options(object="Prices", idempotency_key="first").apply(KeyValue.put, "a", 1)
-            with pytest.raises(CommandError, match="idempotency_size"):
+            with pytest.raises(QuotaExceededError, match="idempotency_size"):
                 client.options(object="Prices", idempotency_key="second").apply(KeyValue.put, "b", 1)
 
 
