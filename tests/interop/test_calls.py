@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
+from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.process_cluster import SECRET
 from zmqraft.api import StateMachineBase
@@ -38,7 +39,7 @@ def test_only_peers_get_results_under_zmq_raft_leader(tmp_path: Path) -> None:
         assert client.request_update(None, b"b") == index + 1
         with ZmqRaft("3", cluster.urls, Joiner(), data_dir=cluster.data("3"), secret=SECRET) as follower:
             assert follower.apply(b"c", timeout=WAIT_TIMEOUT_S) == b"abc"
-            assert follower.leader_id in cluster.of_kind(NODE)
+            wait_for(lambda: follower.leader_id in cluster.of_kind(NODE), "a zmq-raft leader")
         with ZmqRaft("3", cluster.urls, Joiner(), data_dir=cluster.data("3"), secret=SECRET) as restarted:
             assert restarted.query(b"", stale=True, timeout=WAIT_TIMEOUT_S) == b"abc"
         cluster.stop()
