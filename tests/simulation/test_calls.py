@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import Future
 from dataclasses import replace
 from random import Random
 
@@ -14,7 +15,7 @@ from simulator.histories import HistoryError, Operation, check_key_values
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
 from zmqraft.client.io.io_thread import IoThread
-from zmqraft.constants import COMMIT_NOTICE
+from zmqraft.constants import COMMIT_NOTICE, READ_INDEX
 
 both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
 
@@ -207,7 +208,7 @@ def test_batch_with_foreign_entries_between_its_updates(inline: bool) -> None:
     assert [len(request.request_ids) for request in follower.host.local_updates.pending.values()] == [3]
     cluster.network.filter = None
     cluster.finish(*batch)
-    assert client.counts["local results"] == 4
+    cluster.run_until(lambda: client.counts["local results"] == 4, 0.5)  # The first was done before its retry.
 
 
 @both_threads
@@ -242,6 +243,10 @@ def test_client_of_founding_peer_learns_cluster_id() -> None:
     assert {session.cluster_id for session in sessions} == {cluster.alive[0].running.cluster_id}
 
 
+def stale_query(peer: SimulatedPeer) -> Future[bytes | None]:
+    return peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True)
+
+
 @both_threads
 @pytest.mark.parametrize("start", ["restart", "restart of all", "far behind", "empty disk", "learner"])
 def test_first_stale_query_sees_all_earlier_entries(inline: bool, start: str) -> None:
@@ -259,7 +264,7 @@ def test_first_stale_query_sees_all_earlier_entries(inline: bool, start: str) ->
     if start == "empty disk":
         cluster.wipe(peer.id)
     cluster.start(*(peer_id for peer_id, each in cluster.peers.items() if each not in cluster.alive))
-    future = peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True)
+    future = stale_query(peer)
     cluster.run_until(future.done)
     index, _ = json.loads(future.result())
     assert index >= committed_count
@@ -267,18 +272,52 @@ def test_first_stale_query_sees_all_earlier_entries(inline: bool, start: str) ->
     for other in {*cluster.alive} - {peer}:
         cluster.kill(other.id)
     cluster.run(3.0)
-    cluster.run_until(peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True).done, 0.1)
+    cluster.run_until(stale_query(peer).done, 0.1)
 
 
-def test_stale_query_needs_no_second_message_from_leader() -> None:
+def test_stale_query_distrusts_probes_that_have_piled_up() -> None:
+    """During a slow start, a peer is sent any number of requests whose commit index is its own old position."""
+    cluster = CallCluster(inline=False)
+    peer = cluster.follower
+    cluster.run(1.0)
+    heartbeats = []
+
+    def record(is_reply: bool, _source: str, target: str, frames: list[bytes]) -> bool:
+        if not is_reply and target == peer.id:
+            heartbeats.append(frames)
+        return True
+
+    cluster.network.filter = record
+    cluster.run(1.0)
+    cluster.kill(peer.id)
+    cluster.isolate_from_leader(peer)
+    cluster.finish(cluster.client.apply())
+    cluster.start(peer.id)
+    future = stale_query(peer)
+    cluster.network.filter = lambda is_reply, _, target, frames: is_reply or target != peer.id or frames in heartbeats
+    for frames in heartbeats:
+        cluster.network.send(cluster.current_leader.id, peer.id, frames)
+    cluster.run(0.5)
+    assert peer.host.last_applied > 0
+    assert not future.done()
+    cluster.network.filter = None
+    cluster.run_until(future.done)
+
+
+def test_peer_asks_for_read_index_before_first_stale_query() -> None:
     cluster = CallCluster(inline=False)
     peer = cluster.follower
     cluster.kill(peer.id)
+    cluster.network.filter = lambda _is_reply, _source, _target, frames: READ_INDEX not in frames
     cluster.start(peer.id)
-    cluster.run_until(lambda: peer.host.last_applied == len(cluster.invariants.committed))
+    cluster.run(2.0)
+    assert peer.host.local_updates.stale_index is None
+    assert peer.engine.is_steady
+    cluster.network.filter = None
+    cluster.run(0.5)
     for other in {*cluster.alive} - {peer}:
         cluster.kill(other.id)
-    cluster.run_until(peer.host.local_updates.submit_query(encode_command("get", "k0"), None, stale=True).done, 3.0)
+    cluster.run_until(stale_query(peer).done, 0.1)
 
 
 def test_forgotten_swap_has_taken_effect() -> None:

@@ -86,11 +86,6 @@ _EARLY_STEP_RATIO = 0.025
 
 #: Time slots per heartbeat interval. Heartbeats are aligned to slots, so that one wake-up serves all followers.
 _HEARTBEAT_GRID = 8
-#: The first requests that a peer receives after its start may be retransmissions from long before.
-_RETRANSMITTED_APPENDS_MAX = 2
-#: A leader caps its commit index until it knows that a peer runs zmqraft; see `Raft.message_to`. After this many
-#: requests, it is assumed to know. Under sequential writes, every request looks as if it were capped.
-_CAPPED_APPENDS_MAX = 100
 
 
 class Role(enum.Enum):
@@ -171,14 +166,6 @@ class Raft:
         self.current_term = current_term
         self.voted_for = voted_for
         self.commit_index = commit_index
-        #: The first commit index that a leader has established since this peer's start, or None. Until it is applied,
-        #: the state can be arbitrarily old, and even empty. It may be beyond this peer's log.
-        self.first_commit_index: int | None = None
-        # Until then: the highest index that the current leader is known to have, and the number of its requests.
-        self._leader_last_index = 0
-        self._append_count = 0
-        # An established commit index from a request that may be outdated. It serves if the leader sends no other.
-        self._fallback_commit_index: int | None = None
         #: The highest index that is durable on this peer.
         self.synced_index = log.last_index
         self.leader_id: str | None = None
@@ -381,7 +368,6 @@ class Raft:
             self.current_term = term
             self.voted_for = None
             self.verified_index = 0
-            self._leader_last_index = 0
         if self.is_leader or self._election_backoff:
             # A follower has no backoff, which would only delay the next election.
             self._election_backoff = 0.0
@@ -413,8 +399,6 @@ class Raft:
         self._begin_election(now, {}, reason)
 
     def _begin_election(self, now: float, in_flight: dict[str, float], reason: str) -> None:
-        if self.first_commit_index is None:
-            self.first_commit_index = self._fallback_commit_index
         self.role = Role.CANDIDATE
         self.leader_id = None
         self.leader_change_reason = reason
@@ -729,8 +713,6 @@ class Raft:
         if request.leader_id not in self.configuration and self._conflicts_with_committed(request):
             return None
         self._follow(request.term, request.leader_id, now)
-        if self.first_commit_index is None:
-            self._find_first_commit_index(request)
         if request.prev_index > self.log.last_index:
             return AppendReply(self.current_term, success=False, conflict_index=self.log.last_index + 1)
         if request.prev_index >= self.log.snapshot_index:
@@ -744,32 +726,6 @@ class Raft:
         self.verified_index = max(self.verified_index, verified)
         self._commit_to(min(request.commit_index, verified))
         return AppendReply(self.current_term, success=True)
-
-    def _find_first_commit_index(self, request: AppendEntries) -> None:
-        """Consider a request for `first_commit_index`, unless its commit index may be far below the leader's."""
-        last_index = request.prev_index + len(request.entries)
-        self._leader_last_index = max(self._leader_last_index, last_index)
-        self._append_count += 1
-        if not self._is_established(request.term, request.commit_index, last_index):
-            return
-        may_be_capped = request.commit_index == request.prev_index < last_index
-        if self._append_count > (_CAPPED_APPENDS_MAX if may_be_capped else _RETRANSMITTED_APPENDS_MAX):
-            self.first_commit_index = request.commit_index
-        else:
-            self._fallback_commit_index = request.commit_index
-
-    def record_leader_position(self, term: int, commit_index: int, last_index: int) -> None:
-        """Consider a leader's commit index for `first_commit_index`. That leader has entries up to ``last_index``."""
-        if self.first_commit_index is None and self._is_established(term, commit_index, last_index):
-            self.first_commit_index = commit_index
-
-    def _is_established(self, term: int, commit_index: int, last_index: int) -> bool:
-        """Return whether a leader's commit index covers its whole log, or an entry of its term (thesis §6.4).
-
-        Until then, a new leader's commit index can be far too low, as after a restart of all peers.
-        """
-        covers_own_term = self.log.term_at(min(commit_index, self.log.last_index)) == term
-        return covers_own_term or commit_index >= max(last_index, self._leader_last_index)
 
     def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
         """Return whether to accept messages from a leader.
@@ -928,7 +884,6 @@ class Raft:
             InvariantError: The term has two leaders. The host must stop.
         """
         if notice.term == self.current_term and self.step_heartbeat(notice.leader_id, notice.term, now):
-            self.record_leader_position(notice.term, notice.commit_index, self.log.last_index)
             self._commit_to(min(notice.commit_index, self.verified_index))
 
     def _adopt_term(self, term: int, peer_id: str, now: float) -> None:
@@ -1244,7 +1199,6 @@ class Raft:
         index = quorum_value(match, self.configuration.voters)
         if self.log.term_at(index) != self.current_term:
             return False
-        self.record_leader_position(self.current_term, index, self.log.last_index)
         return self._commit_to(index)
 
     def _commit_to(self, index: int) -> bool:

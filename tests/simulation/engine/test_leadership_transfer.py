@@ -147,6 +147,7 @@ def test_ignores_invalid_transfer_notice(what: str) -> None:
 
 def test_lost_notice_falls_back_to_election() -> None:
     cluster, (leader, *_) = ready()
+    cluster.run_until(lambda: not any(peer.outstanding for peer in leader.running.outbound.peers.values()))
     cluster.cut = {(leader.id, peer_id) for peer_id in cluster.ids}
     leader.running.transfer.begin(None, cluster.now, "test", force=True)
     leader.wake()

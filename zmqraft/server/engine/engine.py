@@ -55,6 +55,7 @@ from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.admission import Admission, load_record
 from zmqraft.server.engine.peers.catch_up import CatchUp
+from zmqraft.server.engine.peers.first_read import FIRST_READ_IDS, FirstRead
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, Rejection, is_peer_connection, routing_id
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
@@ -190,6 +191,7 @@ class Engine:
         self._identities = identities
         poller = Poller(settings.id, settings.secret)
         self._poller = poller
+        self.first_read = FirstRead(raft, identities, settings.secret)
         self.clock = WallClock()
         self.clients = ClientRequests(
             raft,
@@ -406,7 +408,6 @@ class Engine:
             is_settled = raft.role is Role.FOLLOWER and raft.log.last_term == raft.current_term
         return (
             is_settled
-            and raft.first_commit_index is not None
             # The leader is a member, and the configuration and the cluster id are stored.
             and raft.is_configuration_known
             and raft.leader_id in raft.configuration.urls
@@ -750,6 +751,8 @@ class Engine:
             elif marker == constants.UNSUPPORTED:
                 # Do not match this reply to a request. It may respond to a notice with the same message id.
                 self._drop("unsupported by a peer")
+            elif frames and frames[0] in FIRST_READ_IDS:
+                self.first_read.receive(peer_id, frames)
             elif frames and self._poller.is_response(frames[0]):
                 self._receive_poll_response(peer_id, frames, now)
             elif frames and self._catch_up.is_response(frames):

@@ -270,10 +270,7 @@ class CatchUp:
         self._response_count += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
         if tag == _LOG_INFO_TAG:
-            fields = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
-            is_leader, _, term, _, _, commit_index, last_index, *_ = fields
-            if is_leader:
-                self._raft.record_leader_position(term, commit_index, last_index)
+            _, _, term, _, _, commit_index, last_index, *_ = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
             self._source_term = term
             self._target_index = commit_index
             self._source_index = last_index
@@ -288,9 +285,7 @@ class CatchUp:
 
     def _learn_peers(self, peer_id: str, frames: Sequence[bytes]) -> None:
         _, _, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
-        # Only zmqraft sends a cluster id. The response has no run id, so pass an empty one, or None for zmq-raft.
-        run_id = None if cluster_id is None else b""
-        self._identities.observe(peer_id, run_id, is_response=True)
+        self._identities.observe_config(peer_id, cluster_id)
         try:
             urls = ClusterConfiguration.from_value(value).urls
         except ValueError as error:

@@ -195,6 +195,10 @@ class Identities:
         if run_id:
             self._observe_run(peer_id, peer, run_id, is_response=is_response)
 
+    def observe_config(self, peer_id: str, cluster_id: str | None) -> None:
+        """Record a peer's response to RequestConfig. It has no run id, but only zmqraft sends a cluster id."""
+        self.observe(peer_id, None if cluster_id is None else b"", is_response=True)
+
     def observe_leader(self, peer_id: str, url: str) -> None:
         """Record the URL from a leader's request, or raise RemoteProtocolError if it is invalid."""
         if not peer_id or len(peer_id) + len(url) > _NAMES_SIZE_MAX:
