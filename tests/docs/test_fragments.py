@@ -8,6 +8,7 @@ import re
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,8 +16,9 @@ from prometheus_client import CollectorRegistry
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from support.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue, Peer
-from zmqraft.testing import MemoryPeer
+from zmqraft.testing import LocalCluster, MemoryPeer
 
 
 @dataclass
@@ -99,3 +101,37 @@ def test_constructors_with_keys() -> None:
     assert len(calls) == 5
     for call in calls:
         run(f"{call}.close()", office=KeyValue(), PEERS={"a": url})
+
+
+def test_deadlines() -> None:
+    (block,) = [block for block in blocks("log-layer") if "def tick" in block]
+    clock = SimpleNamespace(time=lambda: 0.0)
+
+    class Auction(run(block, time=clock)["Auction"]):
+        is_open = True
+        ends_at = 10.0
+        entry_count = 0
+
+        def apply(self, entry: zmqraft.LogEntry) -> None:
+            self.entry_count += 1
+            self.apply_close(float(entry.data.removeprefix(b"close")))
+
+        def query(self, data: bytes) -> bytes:
+            return b"open" if self.is_open else b"closed by entry %d" % self.entry_count
+
+    with LocalCluster(Auction) as cluster:
+        client = cluster.client()
+        client.apply(b"close 9")
+        first_id = cluster.leader().id
+        cluster.crash(first_id)
+        assert client.query(b"") == b"open"
+        clock.time = lambda: 10.0
+        wait_for(lambda: not cluster.leader().state_machine.is_open, "the deadline")
+        assert cluster.restart(first_id).query(b"") == b"closed by entry 2"
+
+
+def test_own_lifespan_is_the_one_that_ends_a_failed_process() -> None:
+    root = Path(__file__).parents[2]
+    (line,) = re.findall(r"own lifespan function.*`(async with .*?)`", (root / "docs/recipes.md").read_text("utf-8"))
+    for program in ("failing_asgi_peer", "asgi_log_peer"):
+        assert line in (root / f"tests/programs/{program}.py").read_text("utf-8")

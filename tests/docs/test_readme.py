@@ -16,7 +16,6 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, replace_ports, run_command
 from support.local_cluster import wait_for
 from support.process import Process, run_checked
-from zmqraft import RequestError
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 
 ROOT = Path(__file__).parents[2]
@@ -201,27 +200,17 @@ def test_log_layer_guide(pages: Pages) -> None:
 
 
 def test_state_machine_in_production(pages: Pages) -> None:
-    """Run the sections "Production" and "Leader-only work" of docs/log-layer.md."""
+    """Run the section "Production" of docs/log-layer.md."""
     page = pages.read("docs/log-layer.md")
     init, run = commands(page.partition("\n## Production\n")[2])[:2]
-    (work,) = [block for block in blocks(page, "python") if "from_env" in block]
     Path("words.py").write_text(pages.read("examples/words.py"))
-    # Each peer counts its own id, which shows who has done the work.
-    Path("work.py").write_text("from words import *\n" + work.replace('b"tick"', "peer.id.encode()"))
+    Path("work.py").write_text("from words import *\nwith ZmqRaft.from_env(Words) as peer: peer.wait_closed()")
     pages.run(init)
     assert pages.start(run).readline().startswith("tcp://")
     for peer_id in "bc":
         pages.start(f"env ZMQRAFT_CONFIG=cluster/cluster.yaml ZMQRAFT_ID={peer_id} {sys.executable} work.py")
     with ZmqRaftClient.from_config("cluster/cluster.yaml", timeout=WAIT_TIMEOUT_S) as client:
         assert client.apply(b"tea") == b"1"
-
-        def works_as_leader(peer_id: str) -> bool:
-            with contextlib.suppress(RequestError):
-                client.transfer_leadership(peer_id)
-            return client.query(peer_id.encode()) != b"0"
-
-        wait_for(lambda: works_as_leader("b"), "the work of b")
-        wait_for(lambda: works_as_leader("c"), "the work of c")
 
 
 def test_zmq_raft_example(pages: Pages) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 from zmqraft.api.snapshot import SnapshotBase
@@ -38,6 +39,23 @@ class PeerHandle(Protocol):
             TypeError: An argument has another type.
         """
 
+    def submit(
+        self, data: bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> Future[bytes | None]:
+        """Begin an update, as `zmqraft.server.ZmqRaft.submit` does, with the same arguments. Thread-safe.
+
+        This works in any role, and every peer runs `StateMachineBase.tick`. So submit only while leading.
+
+        Returns:
+            A future of the result. A method of the state machine may poll it, but must neither wait for it nor await
+            it, because the entry is applied only after that method. Its callbacks run in another thread.
+
+        Raises:
+            RuntimeError: The caller is ``apply``, ``apply_entries``, ``restore`` or ``query``. Every peer, replay or
+                retry would send the update again.
+            ClosedError: The peer has stopped.
+        """
+
 
 class StateMachineBase:
     """Base class of state machines. Subclasses implement `apply`, and usually `query`, `snapshot` and `restore`.
@@ -66,7 +84,7 @@ class StateMachineBase:
         """Initialize the state machine when the peer starts, before the peer handles any message.
 
         Args:
-            peer: A handle for replying to messages and scheduling callbacks.
+            peer: A handle for submitting updates, replying to messages and scheduling callbacks.
         """
 
     def apply(self, entry: LogEntry) -> bytes | None:
@@ -210,13 +228,14 @@ class StateMachineBase:
         """
 
     def tick(self, now: float) -> float | None:
-        """Run periodic work. It must not change the replicated state: submit an update instead.
+        """Run periodic work, on every peer. It must not change the replicated state: call `PeerHandle.submit` instead.
 
         Args:
-            now: The current `time.monotonic`.
+            now: The current `time.monotonic`, which means nothing on other peers. Put `time.time` into an entry.
 
         Returns:
-            The monotonic deadline for the next call, or None for no deadline. The call may come earlier.
+            The monotonic deadline for the next call, or None for no deadline. A call also follows each batch of
+            entries or queries, so keep it cheap.
         """
         return None
 

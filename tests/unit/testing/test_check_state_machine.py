@@ -268,3 +268,15 @@ def test_refuses_an_instance() -> None:
 def test_refuses_to_check_nothing() -> None:
     with pytest.raises(ValueError, match="no updates"):
         check_state_machine(Basket, [])
+
+
+@pytest.mark.parametrize("method", ["apply", "query", "restore"])
+def test_repeated_method_cannot_submit(method: str) -> None:
+    class Submitting(Basket):
+        def start(self, peer: PeerHandle) -> None:
+            peer.submit(b"allowed")
+            self.peer = peer
+
+    setattr(Submitting, method, lambda self, _: self.peer.submit(b"tea"))
+    with pytest.raises((AssertionError, RuntimeError), match=rf"Submitting.{method}\(\) cannot submit"):
+        check_state_machine(Submitting, UPDATES, queries=[b""])
