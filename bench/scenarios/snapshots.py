@@ -54,7 +54,7 @@ def _run_peer(connection: Connection, member: Member, mib: int) -> None:
         while True:
             request, started = connection.recv(), time.monotonic()
             if request == "compact":
-                peer.compact(force=True).result()
+                peer.compact(force=True)
             connection.send(time.monotonic() - started)
 
 

@@ -161,7 +161,7 @@ def test_log_layer_guide(pages: Pages) -> None:
         (pages.directory / name).write_text(pages.read(f"examples/{name}"))
     # A snapshot on request saves writing 64 MiB.
     program = pages.directory / "words.py"
-    compact = "for _ in sys.stdin: print(peer.compact(force=True).result(), flush=True)"
+    compact = "for _ in sys.stdin: print(peer.compact(force=True), flush=True)"
     program.write_text(program.read_text().replace("peer.wait_closed()", compact))
     python = f"{sys.executable} -W error"
 

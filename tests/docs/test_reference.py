@@ -77,6 +77,14 @@ def test_public_api_is_as_recorded() -> None:
     assert actual == recorded, f"The public API changed. If that is intended, run: python -m {module} > {path}"
 
 
+def test_only_submit_methods_return_futures() -> None:
+    """A caller who takes any other method for a blocking one would continue too early, without an error."""
+    recorded = (ROOT / "tests/docs/public_api.txt").read_text(encoding="utf-8")
+    names = re.findall(r"^([\w.]+)\(.* -> .*Future", recorded, re.MULTILINE)
+    assert "zmqraft.server.ZmqRaft.submit" in names
+    assert [name for name in names if ".submit" not in name] == []
+
+
 def test_detects_internal_names() -> None:
     text = """
 from zmqraft import Peer as Member, SchemaError

@@ -181,7 +181,7 @@ class EmbeddedCluster(contextlib.ExitStack):
     def compact(self, peer_id: str) -> None:
         """Replace the log of a peer with a snapshot."""
         self.peers[peer_id].refresh()
-        self.raft(peer_id).compact(force=True).result(WAIT_TIMEOUT_S)
+        self.raft(peer_id).compact(force=True, timeout=WAIT_TIMEOUT_S)
 
     def corrupt(self, peer_id: str) -> None:
         """Add the attribute ``stray`` to the `Shop` in one peer's memory. `elect` another one first."""

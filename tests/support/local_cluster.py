@@ -132,7 +132,7 @@ class SteadyCluster(contextlib.ExitStack):
 
     def wait_applied(self) -> None:
         """Wait until all running peers have applied everything that the leader has committed."""
-        index = self.leader().read_index(timeout=None).result(WAIT_TIMEOUT_S)
+        index = self.leader().read_index(timeout=WAIT_TIMEOUT_S)
         wait_for(lambda: all(peer.last_applied >= index for peer in self._running_peers()), f"index {index}")
 
     def _blocking_peers(self) -> list[ZmqRaft]:

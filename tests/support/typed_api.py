@@ -111,8 +111,8 @@ class AsyncMachine(zmqraft.asyncio.StateMachineBase):
 
 
 def results(peer: ZmqRaft) -> int:
-    assert_type(peer.wait_applied(5), Future[int])
-    assert_type(peer.read_index(timeout=1.0), Future[int])
+    assert_type(peer.wait_applied(5), int)
+    assert_type(peer.read_index(timeout=1.0), int)
     return int(peer.apply(b"data") or b"0")
 
 

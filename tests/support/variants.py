@@ -196,8 +196,19 @@ class _Blocking:
         value = getattr(self._target, name)
         if not inspect.ismethod(value) or threading.current_thread() is self._loop:
             return value
-        returns_future = name in ("compact", "read_index", "status", "wait_applied")
-        return partial(self._loop.submit if returns_future else self._loop.call, value)
+        return partial(self._loop.call, value)
+
+
+def begin(peer: Any, method: str, *args: Any) -> Future[Any]:
+    """Begin a call of a peer that has no time limit. Unlike a call in a thread, it can be cancelled."""
+    if isinstance(peer, _Blocking):
+        return peer._loop.submit(getattr(peer._target, method), *args, timeout=None)
+    submitters = {
+        "compact": partial(peer._submit_compaction, force=False),
+        "read_index": partial(peer._submit_read_index, None),
+        "wait_applied": peer._host.local_updates.wait_applied,
+    }
+    return submitters[method](*args)
 
 
 class Cluster(SteadyCluster):

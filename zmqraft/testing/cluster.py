@@ -322,7 +322,7 @@ class LocalCluster:
             self._wait(_CATCHING_UP, lambda: self._hangs.check() or self._have_applied())
         if self._hangs.check():
             return
-        alarms = [(peer.id, peer.status().result(self._timeout).get("diverged")) for peer in self._running_members()]
+        alarms = [(peer.id, peer.status(timeout=self._timeout).get("diverged")) for peer in self._running_members()]
         self._close_peers()
         if self._hangs.report:
             return

@@ -126,7 +126,7 @@ def test_adds_peer_while_member_is_down(tmp_path: Path) -> None:
         printed("log", "append", *options, input=b"word")
         for peer in (a, b):
             peer.query(b"word", timeout=WAIT_TIMEOUT_S)
-            peer.compact(force=True).result(WAIT_TIMEOUT_S)
+            peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
         result = run_command("member", "add", "d", "--json", *options)
         assert result.returncode == 0, result.stderr
         assert d.is_admitted

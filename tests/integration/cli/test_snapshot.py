@@ -59,7 +59,7 @@ def test_compacts_only_the_named_member() -> None:
         peers = [*local.peers.values()]
         peers[0].apply(b"a")
         follower = next(peer for peer in peers if peer.state != "leader")
-        index = follower.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+        index = follower.read_index(timeout=WAIT_TIMEOUT_S)
         assert force(peers[0].url, follower.id) == 0
         assert [peer for peer in peers if peer.engine.log.first_index > index] == [follower]
 
@@ -75,7 +75,7 @@ def test_waits_for_a_lagging_member(cluster: SteadyCluster, tmp_path: Path, caps
     first, second, third = map(admitted, cluster_settings(tmp_path, 3))
     peer, _ = (cluster.add(each, Text()) for each in (first, second))
     peer.apply(b"a")
-    index = peer.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+    index = peer.read_index(timeout=WAIT_TIMEOUT_S)
     lagging = cluster.add(third, Blocked())
     code = force(peer.url, "3", "--timeout", "1")
     released.set()
@@ -147,7 +147,7 @@ def test_ends_the_wait_of_a_member_with_a_damaged_snapshot(
     first, second, third = cluster_settings(tmp_path, 3)
     peer, other, victim = (cluster.add(each, Text()) for each in (first, second, third))
     peer.apply(b"a")
-    victim.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+    victim.read_index(timeout=WAIT_TIMEOUT_S)
     assert force(peer.url, "3") == 0
     victim.close()
     other.close()
@@ -173,7 +173,7 @@ def test_restarted_donor_recognizes_a_repairing_member(
         victim.apply(b"a")
     wait_for(lambda: all(peer.is_admitted for peer in peers), "the admission")
     oldest = min(third.data.log_path.glob("*/**/*.rlog"))
-    victim.compact(force=True).result(WAIT_TIMEOUT_S)
+    victim.compact(force=True, timeout=WAIT_TIMEOUT_S)
     wait_for(lambda: not oldest.exists(), "the deletion")
     for peer in reversed(peers):
         peer.close()

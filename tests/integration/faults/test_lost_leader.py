@@ -90,7 +90,7 @@ def test_reset_is_no_evidence_of_crash(tmp_path: Path) -> None:
         with build_peer(load_settings(config, id="a")) as peer:
 
             def is_connected() -> bool:
-                return bool(peer.status().result(WAIT_TIMEOUT_S)["links"].get("b", {}).get("state") == "connected")
+                return bool(peer.status(timeout=WAIT_TIMEOUT_S)["links"].get("b", {}).get("state") == "connected")
 
             wait_for(is_connected, "a connection")
             count = link_lost.call_count

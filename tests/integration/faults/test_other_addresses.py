@@ -49,7 +49,7 @@ def original(tmp_path: Path) -> Iterator[ZmqRaft]:
     """The only member of a cluster with keys."""
     create_key(tmp_path / "keys" / "admin", "admin")
     with build_peer(cluster_settings(tmp_path, 1, keys=tmp_path / "keys")[0]) as peer:
-        peer.read_index(timeout=None).result(WAIT_TIMEOUT_S)
+        peer.read_index(timeout=WAIT_TIMEOUT_S)
         yield peer
 
 

@@ -114,7 +114,7 @@ class Subject(contextlib.ExitStack):
     def wait(self) -> Any:
         """Wait for a change that never comes."""
         if self.is_raft:
-            return self.peer.wait_applied(10**9)
+            return self.peer.wait_applied(10**9, timeout=None)
         changes = self.peer.changes(self.shop)
 
         async def consume() -> None:
@@ -292,7 +292,8 @@ def test_close_from_future_callback(subject: Subject, timeout: float | None) -> 
     peer.start()
     peer.submit(b"hang")
     assert subject.is_hanging.wait(WAIT_TIMEOUT_S)
-    call = peer.wait_applied(peer.last_applied + 1) if timeout is None else peer.read_index(timeout=timeout)
+    local = peer._host.local_updates
+    call = local.wait_applied(peer.last_applied + 1) if timeout is None else local.read_index(timeout)
     call.add_done_callback(lambda _: closed.set_result(peer.close()))
     if timeout is None:
         subject.may_continue.set()
@@ -317,7 +318,7 @@ def test_close_interrupts_running_command(subject: Subject) -> None:
 @pytest.mark.parametrize("subject", ["Peer"], indirect=True)
 def test_close_releases_deferred_snapshot(subject: Subject) -> None:
     (peer := subject.create()).start()
-    peer._node.peer.compact().result(WAIT_TIMEOUT_S)
+    peer._node.peer.compact(timeout=WAIT_TIMEOUT_S)
     assert (subject.directory / "a" / "snap.next").exists()
 
 

@@ -71,7 +71,7 @@ def used(tmp_path: Path) -> Path:
     with Peer.local(kv := KeyValue(), tmp_path / "data") as peer:
         peer.apply(kv.put, "key", "old")
         assert peer._node.peer is not None
-        peer._node.peer.compact(force=True).result(WAIT_TIMEOUT_S)
+        peer._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
     return tmp_path / "data"
 
 

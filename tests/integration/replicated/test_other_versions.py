@@ -133,7 +133,7 @@ def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypat
     peer.apply(shop.add)
     with monkeypatch.context() as patch:
         patch.setattr(member, "SNAPSHOT_MAGIC", newer(member.SNAPSHOT_MAGIC))
-        peer._node.peer.compact(force=True).result(WAIT_TIMEOUT_S)
+        peer._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
     assert_refused(command_line(single, "state"))
     assert_start_is_refused(single)
 

@@ -185,7 +185,7 @@ def test_complete_appends_do_not_add_up_to_an_oversized_message(monkeypatch: pyt
                 leader.submit(bytes(4000)).result(WAIT_TIMEOUT_S)
             sockets._on_memory_growth()
             wait_for(lambda: not sockets._must_check_sizes, "the check of the sizes")
-        assert "oversized message" not in follower.status().result(WAIT_TIMEOUT_S)["dropped"]
+        assert "oversized message" not in follower.status(timeout=WAIT_TIMEOUT_S)["dropped"]
 
 
 def test_disconnects_malformed_message_flood() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -16,6 +17,7 @@ from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
+from support.variants import begin
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftPeerClient
@@ -42,26 +44,28 @@ def test_forked_process_cannot_use_peer() -> None:
     with LocalCluster(Sum, 1) as cluster:
         peer = cluster.leader()
         assert peer.submit(b"1").result(WAIT_TIMEOUT_S) == b"1"
+        calls = [partial(peer.apply, b"1"), partial(peer.wait_applied, 1), peer.read_index, peer.compact, peer.status]
+        calls.append(partial(peer.submit, b"1"))
         child = os.fork()
         if child == 0:
             refused = 0
             try:
-                for call in (lambda: peer.submit(b"1"), peer.read_index, lambda: peer.wait_applied(1)):
+                for call in calls:
                     with contextlib.suppress(ClosedError):
-                        call().result(5.0)
+                        call(timeout=5.0)
                         break
                     refused += 1
             finally:
                 os._exit(refused)
-        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == len(calls)
 
 
 def test_wait_applied() -> None:
     with LocalCluster(Sum) as cluster:
         follower = next(peer for peer in cluster.peers.values() if peer.state == "follower")
-        ahead = follower.wait_applied(1000)
+        ahead = begin(follower, "wait_applied", 1000)
         index = cluster.client().request_update(None, b"7")
-        assert follower.wait_applied(index).result(WAIT_TIMEOUT_S) >= index
+        assert follower.wait_applied(index, timeout=WAIT_TIMEOUT_S) >= index
         assert cluster.machines[follower.id].sum == 7
         assert not ahead.done()
         for peer in cluster.peers.values():
@@ -89,7 +93,8 @@ def test_last_applied_is_current_in_callback() -> None:
     with LocalCluster(Sum, 1) as cluster:
         peer = cluster.leader()
         seen: list[int] = []
-        peer.wait_applied(2).add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
+        applying = begin(peer, "wait_applied", 2)
+        applying.add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
         peer.submit(b"1").result(WAIT_TIMEOUT_S)
         assert seen == [0]
 
@@ -101,11 +106,11 @@ def test_linearizable_local_read() -> None:
         for number in range(1, 20):
             index = client.request_update(None, b"1")
             for peer in peers:
-                assert peer.read_index(timeout=None).result(WAIT_TIMEOUT_S) >= index
+                assert peer.read_index(timeout=WAIT_TIMEOUT_S) >= index
                 assert cluster.machines[peer.id].sum == number
-        reading = peers[0].read_index(timeout=WAIT_TIMEOUT_S)
+        reading = begin(peers[0], "read_index")
         reading.cancel()
-        waiting = [peers[0].read_index() for _ in range(100)]
+        waiting = [begin(peers[0], "read_index") for _ in range(100)]
         # The leader may append a checkpoint entry at any time, after an election or to admit a peer.
         assert min(future.result(WAIT_TIMEOUT_S) for future in waiting) >= index
     with pytest.raises(ClosedError):

@@ -368,8 +368,10 @@ def test_only_unanswered_writes_have_an_unknown_outcome(tmp_path: Path) -> None:
 def test_default_timeout_is_that_of_the_objects() -> None:
     expected = inspect.signature(zmqraft.Peer).parameters["timeout"].default
     for cls in (ZmqRaft, zmqraft.asyncio.ZmqRaft):
-        for name in ("apply", "query", "read_index"):
+        for name in ("apply", "query", "read_index", "wait_applied", "status"):
             assert inspect.signature(getattr(cls, name)).parameters["timeout"].default == expected
+        for name in ("compact", "install_snapshot"):
+            assert inspect.signature(getattr(cls, name)).parameters["timeout"].default is None
 
 
 def test_unexpected_error_stops_peer(settings: Settings) -> None:

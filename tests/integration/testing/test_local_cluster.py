@@ -231,7 +231,7 @@ def test_names_the_first_different_result() -> None:
     def diverge() -> None:
         with LocalCluster(factory) as cluster:
             cluster.peers["a"].apply(b"1")
-            wait_for(lambda: cluster.leader().status().result().get("diverged"), "the alarm")
+            wait_for(lambda: cluster.leader().status().get("diverged"), "the alarm")
 
     with pytest.raises(AssertionError, match=r"for entry \d+, a returned b'1', but c returned CommandError\('rejected"):
         diverge()
@@ -279,7 +279,7 @@ def test_ends_without_a_majority_and_keeps_its_ports() -> None:
     with LocalCluster(Total) as cluster:
         cluster.client().apply(b"1")
         cluster.wait_applied()
-        cluster.peers["a"].compact().result()
+        cluster.peers["a"].compact()
         for peer_id in "abc":
             cluster.crash(peer_id)
         with socket.socket() as other, pytest.raises(OSError, match="in use"):

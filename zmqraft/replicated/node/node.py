@@ -108,7 +108,7 @@ class RaftPeer(Protocol):
     def on(self, event: str, callback: Callable[..., object]) -> object: ...
     def start(self) -> None: ...
     def close(self) -> None: ...
-    def compact(self, *, force: bool) -> Future[int]: ...
+    def _submit_compaction(self, *, force: bool) -> Future[int]: ...
 
 
 @dataclass(frozen=True)
@@ -527,7 +527,7 @@ class Node:
             # because it fails until the replica and the local log are at the same index.
             is_compacted = False
             while not is_compacted and not member.has_failed:
-                compaction = peer.compact(force=True)
+                compaction = peer._submit_compaction(force=True)
                 while not compaction.done():
                     yield from self._sleep(_CHECK_INTERVAL)
                 is_compacted = compaction.exception() is None

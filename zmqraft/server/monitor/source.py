@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
@@ -40,8 +39,9 @@ class RunningPeer(Protocol):
     def state(self) -> str: ...
     @property
     def error(self) -> BaseException | None: ...
-    def status(self) -> Future[dict[str, Any]]: ...
-    def read_index(self, *, timeout: float | None) -> Future[int]: ...
+    def status(self, *, timeout: float | None) -> dict[str, Any]: ...
+    def _submit_status(self) -> Future[dict[str, Any]]: ...
+    def _submit_read_index(self, timeout: float | None) -> Future[int]: ...
 
 
 def catch_up_error(peer: RunningPeer, timeout: float) -> str | None:
@@ -55,7 +55,8 @@ def catch_up_error(peer: RunningPeer, timeout: float) -> str | None:
     if peer.engine.admission.is_restoring:
         return RESTORING
     try:
-        peer.read_index(timeout=timeout).result(timeout)
+        # The wait has its own limit, because a callback may block the thread that expires the request.
+        peer._submit_read_index(timeout).result(timeout)
     except NotSupportedError:
         pass  # a zmq-raft leader does not support ReadIndex
     except (RequestTimeoutError, TimeoutError):
@@ -144,10 +145,7 @@ class PeerHealth:
         """
         if (raft := self._get_raft()) is None:
             raise ClosedError("the peer is not running")
-        try:
-            return raft.status().result(self.timeout)
-        except FutureTimeoutError:
-            raise RequestTimeoutError("the peer is unresponsive; its disk may be stalled") from None
+        return raft.status(timeout=self.timeout)
 
     def liveness_error(self) -> str | None:
         """Return why the process should be restarted, or None. Does not depend on a quorum."""
@@ -160,7 +158,7 @@ class PeerHealth:
         # This check never waits for the peer. It keeps one request pending, and measures the age of that request.
         with self._lock:
             if self._ping is None or self._ping[0].done():
-                self._ping = (raft.status(), now)
+                self._ping = (raft._submit_status(), now)
             _, sent_at = self._ping
         seconds = now - sent_at
         if seconds < _STALL_TIMEOUT_S:

@@ -88,7 +88,7 @@ def test_idle_waiters_write_nothing(single: EmbeddedCluster, monkeypatch: pytest
 
     async def last_index_after(rounds: int) -> int:
         await asyncio.to_thread(wait_for, lambda: len(polls) == 1000 and min(polls.values()) >= rounds, "the polls")
-        return single.raft("a").status().result()["commitIndex"]
+        return single.raft("a").status()["commitIndex"]
 
     async def main() -> None:
         async with zmqraft.asyncio.Client(single.urls, **single.options()) as client:

@@ -124,8 +124,8 @@ def test_peer_ends_the_evidence_that_zmq_raft_has_run(tmp_path: Path) -> None:
 
     for _ in range(2):
         with build_peer(settings, log=open_and_record) as peer:
-            peer.status().result(WAIT_TIMEOUT_S)
-            peer.status().result(WAIT_TIMEOUT_S)
+            peer.status(timeout=WAIT_TIMEOUT_S)
+            peer.status(timeout=WAIT_TIMEOUT_S)
     assert seen == [True, False]
 
 
