@@ -15,7 +15,10 @@ logger = get_logger(__name__)
 Callback = Callable[..., object]
 
 
-def _check_plain(callback: Callback) -> None:
+def check_listener(event: str, callback: Callback, names: tuple[str, ...]) -> None:
+    """Raise ValueError for an event that is never emitted, and TypeError for an ``async`` callback."""
+    if names and event not in names:
+        raise ValueError(f"there is no event {event!r}, only {', '.join(map(repr, names))}")
     if inspect.iscoroutinefunction(callback):
         raise TypeError("an event callback is never awaited; pass a plain function, which may create a task")
 
@@ -25,6 +28,10 @@ class Emitter:
 
     An exception in a callback is logged, and does not prevent the remaining callbacks from running.
     """
+
+    #: The events that `on` accepts, or any if this is empty. A subclass can add its own:
+    #: ``event_names = (*ZmqRaft.event_names, "sold")``.
+    event_names: tuple[str, ...] = ()
 
     def __init__(self) -> None:
         # This class uses only atomic operations, and no lock. A signal handler that closes a peer emits events, and it
@@ -42,9 +49,10 @@ class Emitter:
             The callback, for use with `off`.
 
         Raises:
+            ValueError: The event is not in ``event_names``, which a subclass can extend.
             TypeError: The callback is ``async``.
         """
-        _check_plain(callback)
+        check_listener(event, callback, self.event_names)
         self._callbacks.setdefault(event, []).append(callback)
         return callback
 
@@ -58,7 +66,7 @@ class Emitter:
         Returns:
             The wrapper to pass to `off`.
         """
-        _check_plain(callback)
+        check_listener(event, callback, self.event_names)
 
         def call_once(*values: Any) -> None:
             self.off(event, call_once)

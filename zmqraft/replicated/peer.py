@@ -12,10 +12,10 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from datetime import timedelta
-from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import wait_in_steps
 from zmqraft.client.io.waiting import run
@@ -68,6 +68,8 @@ _REFRESH_CALL: Final = builtin_invocation(name="", arguments=b"")
 class PeerBase(CallerBase):
     """Base class of the blocking and asyncio `Peer`."""
 
+    #: The events that `on` accepts. A subclass can add its own.
+    event_names: tuple[str, ...] = ("leader", "error")
     #: Whether the objects show new state only when the event loop runs, so that they never change between two awaits.
     _is_stepwise: ClassVar[bool] = False
     _channel: ReplicaChannel
@@ -236,8 +238,8 @@ class PeerBase(CallerBase):
 
         Register the callback before starting the peer, so that it misses no event:
 
-        - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. This
-          event occurs only in the voting peer, not in an `Observer` or in standby worker processes. While the peer is
+        - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. An
+          `Observer` refuses this event, and a standby worker process emits it only after a takeover. While the peer is
           catching up after its start, these events are queued. They are delivered once the objects can be read.
         - ``"error"`` passes a `~zmqraft.errors.PeerFailedError` when the peer has stopped by itself, as after a disk
           error. End the process then, so that its supervisor restarts it.
@@ -247,14 +249,15 @@ class PeerBase(CallerBase):
             callback: Called with the values of the event.
 
         Raises:
-            ValueError: The event is unknown.
+            ValueError: The event is not in ``event_names``, which a subclass can extend.
             TypeError: The callback is a coroutine function.
         """
-        if event not in ("leader", "error"):
-            raise ValueError(f"there is no event {event!r}, only 'leader' and 'error'")
-        if iscoroutinefunction(callback):
-            raise TypeError(f"{callback!r} must be a plain function; it can start a task")
+        check_listener(event, callback, self.event_names)
         self._channel.events.on(event, callback)
+
+    def emit(self, event: str, *values: object) -> bool:
+        """Call the callbacks for a subclass's ``event`` with ``values``. Return whether there were any."""
+        return self._channel.events.emit(event, *values)
 
     def reading(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager in which all reads of this thread see the same revision.
@@ -406,6 +409,8 @@ class RevisionIterator:
 
 class ObserverBase(PeerBase):
     """Base class of the blocking and asyncio `Observer`."""
+
+    event_names: tuple[str, ...] = ("error",)
 
     def __init__(
         self,

@@ -365,6 +365,43 @@ def test_only_unanswered_writes_have_an_unknown_outcome(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("is_asyncio", [False, True])
+@pytest.mark.parametrize(
+    ("name", "unknown", "known"),
+    [
+        ("ZmqRaft", "apply", "compact"),
+        ("Peer", "compact", "leader"),
+        ("Observer", "leader", "error"),
+        ("ZmqRaftSubscriber", "data", "fresh"),
+        ("ZmqRaftPeerSub", "fresh", "pulse"),
+    ],
+)
+def test_unknown_event_is_refused(settings: Settings, is_asyncio: bool, name: str, unknown: str, known: str) -> None:
+    blocking = zmqraft.client if "Sub" in name else zmqraft
+    base = getattr(zmqraft.asyncio if is_asyncio else blocking, name)
+    cls = type("Auction", (base,), {"event_names": (*base.event_names, "sold")})
+    peers = {"a": settings.url}
+    create = {
+        "ZmqRaft": partial(cls, "a", peers, Recorder, data_dir=settings.data.path),
+        "Peer": partial(cls, "a", peers, zmqraft.KeyValue(), data_dir=settings.data.path),
+        "Observer": partial(cls, peers, zmqraft.KeyValue()),
+    }.get(name, partial(cls, settings.url))
+
+    async def main() -> None:
+        emitter = create(secret="demo")
+        for listen in (emitter.on, getattr(emitter, "once", emitter.on)):
+            with pytest.raises(ValueError, match=f"no event '{unknown}', only .*'{known}'"):
+                listen(unknown, print)
+        prices: list[int] = []
+        emitter.on("sold", prices.append)
+        emitter.emit("sold", 5)
+        assert prices == [5]
+        if closing := emitter.close():
+            await closing
+
+    asyncio.run(main())
+
+
 def test_default_timeout_is_that_of_the_objects() -> None:
     expected = inspect.signature(zmqraft.Peer).parameters["timeout"].default
     for cls in (ZmqRaft, zmqraft.asyncio.ZmqRaft):

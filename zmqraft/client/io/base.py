@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, TypeVar, Unpack, cast
 
+from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import (
     ClientKeywords,
     ClientOptions,
@@ -335,6 +336,8 @@ class _Subscriber(LogClientBase):
     Event callbacks run in the client's I/O thread or event loop.
     """
 
+    #: The events that `on` accepts. A subclass can add its own.
+    event_names: tuple[str, ...] = ("pulse", "timeout")
     _feed: Feed
 
     def on(self, event: str, callback: Callable[..., object]) -> Callable[..., object]:
@@ -346,7 +349,11 @@ class _Subscriber(LogClientBase):
 
         Returns:
             The callback, for use with `off`.
+
+        Raises:
+            ValueError: The event is not in ``event_names``, which a subclass can extend.
         """
+        check_listener(event, callback, self.event_names)
         return self._feed.on(event, callback)
 
     def once(self, event: str, callback: Callable[..., object]) -> Callable[..., object]:
@@ -359,6 +366,7 @@ class _Subscriber(LogClientBase):
         Returns:
             The handle to pass to `off`.
         """
+        check_listener(event, callback, self.event_names)
         return self._feed.once(event, callback)
 
     def off(self, event: str, callback: Callable[..., object]) -> None:
@@ -369,6 +377,10 @@ class _Subscriber(LogClientBase):
             callback: The value that `on` or `once` returned.
         """
         self._feed.off(event, callback)
+
+    def emit(self, event: str, *values: object) -> bool:
+        """Call the callbacks for a subclass's ``event`` with ``values``. Return whether there were any."""
+        return self._feed.emit(event, *values)
 
     def _attach(self, queue: ItemQueue[_T], feed: Feed, size_of: Callable[[_T], int]) -> None:
         """Start a feed, and keep it informed of how much has been read, so that it can limit its buffer."""
@@ -403,6 +415,7 @@ class _Subscriber(LogClientBase):
 class SubscriberBase(_Subscriber):
     """Base class of the blocking and asyncio `ZmqRaftSubscriber`."""
 
+    event_names: tuple[str, ...] = ("fresh", "stale", "pulse", "timeout")
     _feed: Subscription
 
     def __init__(
