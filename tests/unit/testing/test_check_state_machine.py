@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -129,6 +130,16 @@ class Clock(Basket):
         return b"%d" % (time.time() // 30_000_000)
 
 
+class Calendar(Basket):
+    def apply(self, entry: LogEntry) -> bytes:
+        return b"%d" % (datetime.now(UTC).timestamp() // 30_000_000)
+
+
+class Nanoseconds(Basket):
+    def apply(self, entry: LogEntry) -> bytes:
+        return b"%d" % (time.time_ns() // 30_000_000e9)
+
+
 class SetOrder(Basket):
     def apply(self, entry: LogEntry) -> bytes:
         return "".join(set("abcdefghijklmnopqrstuvwxyz")).encode()
@@ -233,9 +244,18 @@ def test_names_the_defect(machine: Any) -> None:
 
 
 @pytest.mark.quick("SetOrder")
-@pytest.mark.parametrize("machine", [Clock, SetOrder])
+@pytest.mark.parametrize("machine", [Clock, Calendar, Nanoseconds, SetOrder])
 def test_finds_what_is_constant_within_a_process(machine: Any) -> None:
     with pytest.raises(AssertionError, match=r"^in another process: updates\[0\] \(b'tea'\) gave .* order of a set"):
+        check_state_machine(machine, UPDATES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [Clock, Nanoseconds])
+def test_shifts_the_clock_without_time_machine(machine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "time_machine.py").write_text("raise ImportError")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(AssertionError, match=r"^in another process: updates\[0\]"):
         check_state_machine(machine, UPDATES)
 
 
