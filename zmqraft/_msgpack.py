@@ -176,15 +176,16 @@ def unpack_untrusted(data: bytes, **options: Any) -> Any:
         raise ValueError(str(error) or type(error).__name__) from None
 
 
-def pack(value: object) -> bytes:
+def pack(value: object, *, reserved_size: int = 0, reserved_count: int = 0) -> bytes:
     """Encode a value. Raises LocalProtocolError if JSON cannot represent it, or if it exceeds the limits."""
-    plain = _to_node(value, depth_left=DEPTH_MAX, counter=count(1))
+    # The reserved bytes and values count toward the limits, for a value that will be part of a larger message.
+    plain = _to_node(value, depth_left=DEPTH_MAX, counter=count(1 + reserved_count))
     try:
         data: bytes = msgpack.packb(plain)
     except UnicodeEncodeError as error:
         raise LocalProtocolError(f"cannot be written as UTF-8: {shown(error.object)}") from None
-    if len(data) > SIZE_MAX:
-        raise LocalProtocolError(f"a JSON value can have at most {SIZE_MAX} bytes, not {len(data)}")
+    if len(data) > SIZE_MAX - reserved_size:
+        raise LocalProtocolError(f"a JSON value can have at most {SIZE_MAX - reserved_size} bytes, not {len(data)}")
     return data
 
 

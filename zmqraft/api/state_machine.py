@@ -210,7 +210,9 @@ class StateMachineBase:
         the most recent result.
 
         Returns:
-            JSON-serializable fields to add to the peer's status.
+            JSON-serializable fields to add to the peer's status. Numbers must be finite, and integers below 2**53,
+            unlike `time.time_ns`. The limits are 960 KiB, about 60,000 values, and 16 levels. If the result is invalid,
+            or this method raises, the status has the field ``stateMachineError`` instead.
         """
         return {}
 
