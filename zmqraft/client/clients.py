@@ -23,7 +23,7 @@ from zmqraft.client.io.base import (
     with_member,
     without_member,
 )
-from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.io_thread import IoThread, result_or_cancel
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -213,20 +213,11 @@ class ZmqProtocolSocket(LogClientBase):
 
     def _call(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and wait for its result."""
-        return self._result(self._send(request, timeout))
+        return result_or_cancel(self._send(request, timeout))
 
     async def _wait(self, future: Any) -> Any:
         """Block until a future has its result. This coroutine never suspends."""
-        return self._result(future)
-
-    def _result(self, future: Future[_T]) -> _T:
-        """Wait for a future, and cancel it if the wait is interrupted."""
-        try:
-            self._driver.check_can_wait()
-            return future.result()
-        except BaseException:
-            future.cancel()
-            raise
+        return result_or_cancel(future)
 
     def __enter__(self) -> Self:
         return self
@@ -263,7 +254,7 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
-        return self._result(self.submit_update(data, request_id=request_id, timeout=timeout))
+        return result_or_cancel(self.submit_update(data, request_id=request_id, timeout=timeout))
 
     def submit_update(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
@@ -570,7 +561,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
                 was appended.
             RequestError: The result is too large or not bytes, or one of the errors of `request_update` occurred.
         """
-        return self._result(self.submit(data, request_id=request_id, timeout=timeout))
+        return result_or_cancel(self.submit(data, request_id=request_id, timeout=timeout))
 
     def submit(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
@@ -608,7 +599,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             ClosedError: The client is closed.
         """
         future = run(self._queries.submit(data, request_id=None, timeout=timeout))
-        return cast("bytes | None", self._result(future))
+        return cast("bytes | None", result_or_cancel(future))
 
     def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
         """Make another member the leader, and wait until it leads (Raft thesis, §3.10).

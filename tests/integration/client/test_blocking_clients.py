@@ -66,7 +66,11 @@ class TestFutures:
             ):
                 with pytest.raises(RuntimeError, match="callback"):
                     waits()
-            outcomes.append(client.submit_update(b"yes"))
+            submitted = client.submit_update(b"yes")
+            for waits in (submitted.result, submitted.exception):
+                with pytest.raises(RuntimeError, match="callback"):
+                    waits(1)
+            outcomes.append(submitted)
             done.set()
 
         scripted["1"].silent = True  # The callback of a finished future would run in this thread.

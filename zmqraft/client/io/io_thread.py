@@ -342,11 +342,13 @@ class IoThread(Driver):
         """Raise RuntimeError if called from the I/O thread, where blocking would deadlock."""
         if not self.can_wait():
             raise RuntimeError(
-                "a callback must not block in the client's I/O thread; use submit_update or another thread"
+                "a callback must not block in the client's I/O thread; submit without waiting, or use another thread"
             )
 
     def new_future(self) -> RequestFuture[Any]:
-        return RequestFuture()
+        future: RequestFuture[Any] = RequestFuture()
+        future.guard = self.check_can_wait
+        return future
 
     def new_signal(self) -> ThreadSignal:
         return ThreadSignal(self.check_can_wait)
