@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import sysconfig
 from pathlib import Path
 
 import pytest
 
+from support.command import free_ports
 from support.missing import linux_only
 from support.process import run_program, run_python
 
@@ -97,3 +100,20 @@ def test_tuning_of_io_threads_needs_no_free_descriptor(tmp_path: Path) -> None:
         tmp_path,
     )
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("has_statistics", [0, 1])
+def test_close_resets_backlogged_connections(tmp_path: Path, has_statistics: int) -> None:
+    """Connections without a backlog stay for their last replies, and so do those of another listener."""
+    done = run_program("connections/close_resets_backlogged_connections", *free_ports(2), has_statistics, cwd=tmp_path)
+    assert done.stdout == "False False\n", done.stderr
+
+
+@pytest.mark.parametrize("lacking", ["descriptors", "threads"])
+@pytest.mark.parametrize("kind", ["start", "peer", "client", "asyncio"])
+def test_shortage_is_an_error(tmp_path: Path, kind: str, lacking: str) -> None:
+    """libzmq aborts the process if a context cannot start its threads."""
+    if lacking == "threads" and (sys.platform != "linux" or os.geteuid() != 0):
+        pytest.skip("needs root on Linux")
+    done = run_program("short_of_resources", kind, lacking, f"127.0.0.1:{free_ports(1)[0]}", cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr

@@ -29,6 +29,7 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Feed
 from zmqraft.errors import ClosedError, ConfigurationError
+from zmqraft.protocol.contexts import start_context
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
 
@@ -83,6 +84,7 @@ class Driver(ABC):
         self._replied_at = -math.inf
         self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
+        start_context(self._context)
         # The values of ``session.link``, ``session.poll_urls`` and ``feed.generation`` for which the current
         # connections were opened. When one of these values changes, the corresponding connections are replaced.
         self._link = 0

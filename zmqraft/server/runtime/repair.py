@@ -18,6 +18,7 @@ import zmq
 from zmqraft.api import LogBase, PersistenceBase
 from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, CorruptionError
+from zmqraft.protocol.contexts import check_resources
 from zmqraft.protocol.zmq_io import send_message
 from zmqraft.server.engine.repair import Repair, settings_for_log, stored_members
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
@@ -77,6 +78,7 @@ class _RepairSockets:
         self._settings = settings
         self._stopped = stopped
         self._context: zmq.Context[zmq.Socket[bytes]] = stack.enter_context(zmq.Context())
+        check_resources()
         self._access: Access | None = None
         if settings.keys is not None:
             settings.keys.members = settings.keys_of(members.items()) | {settings.keys.public}

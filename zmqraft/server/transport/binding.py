@@ -134,6 +134,8 @@ def bind(
         ClosedError: ``is_closing`` returned True.
     """
     urls = _numeric_urls(url, peer_urls, is_closing)
+    # Binding copies this option, for connections that have ended. With the default, their backlog can hang a close.
+    listener.linger = 0
     errors = []
     for numeric_url in urls:
         listener.setsockopt(zmq.IPV6, int(_is_ipv6(numeric_url)))

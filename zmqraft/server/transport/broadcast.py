@@ -20,6 +20,7 @@ from zmqraft.config.settings import Settings
 from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL, REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.connections import key_of, source_of
+from zmqraft.protocol.contexts import check_resources
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import KEEPALIVE, set_options
 from zmqraft.protocol.url import with_key
@@ -168,6 +169,7 @@ class BroadcastStateMachine(StateMachineBase):
         """
         self._peer = peer
         context = self._resources.enter_context(zmq.Context())
+        check_resources()
         if self._keys is not None:
             self._access = Access(self._keys)
             self._authenticator = self._resources.enter_context(ZapAuthenticator(context, self._access, peer.id))

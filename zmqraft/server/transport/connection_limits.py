@@ -155,6 +155,8 @@ def track_listener(
 ) -> Iterator[None]:
     """Enforce the limits on the socket's most recently bound endpoint, while the context is active.
 
+    Exit the context just before closing the socket, because that resets the connections that have a backlog.
+
     Args:
         listener: The socket.
         evictions: Counts evicted connections by reason. Also identifies the listener in later calls.
@@ -182,6 +184,7 @@ def track_listener(
     try:
         yield
     finally:
+        _disconnect_backlogged(tracked)
         with _lock:
             # In a forked child, `_close_inherited` has already emptied the list.
             if tracked in _listeners:
@@ -191,6 +194,23 @@ def track_listener(
                 _stop_watchdog.set()
         if stopping is not None:
             _join_watchdog(stopping)
+
+
+def _disconnect_backlogged(closing: _Listener) -> None:
+    """Reset the connections of a listener that have unsent data.
+
+    libzmq aborts the process if a connection with a half-sent message ends just as its socket closes (its issue 3442).
+    """
+
+    def has_backlog(connection: socket.socket, listener: _Listener) -> bool:
+        if listener is not closing:
+            return False
+        info = _tcp_info(connection) or _UNKNOWN
+        return info.unsent_size > 0 or not _is_writable(connection)
+
+    for descriptor in _descriptors():
+        if _with_connection(descriptor, has_backlog):
+            disconnect(descriptor)
 
 
 def _join_watchdog(watchdog: threading.Thread) -> None:
@@ -465,6 +485,12 @@ def _tcp_info(connection: socket.socket) -> _TcpInfo | None:
     return None if fields is None else _TcpInfo(*fields)
 
 
+def _is_writable(connection: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(connection, select.POLLOUT)
+    return bool(poller.poll(0))
+
+
 def _queued_size(connection: socket.socket) -> int | None:
     """Return the bytes in a connection's send buffer, or None if the system does not tell."""
     with contextlib.suppress(OSError):
@@ -484,9 +510,7 @@ def disconnect_stalled() -> None:
         """Return 0 if all data has been sent. Otherwise, return a score that grows the longer nothing is sent."""
         if (info := _tcp_info(connection)) is not None:
             return 1 + info.since_send_ms if info.unsent_size else 0
-        poller = select.poll()
-        poller.register(connection, select.POLLOUT)
-        if poller.poll(0):
+        if _is_writable(connection):
             return 0
         # The send buffer of a client that reads a backlog is full too, but the amount in it changes.
         key = (connection.fileno(), _remote_address(connection.fileno()), _queued_size(connection))

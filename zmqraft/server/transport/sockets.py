@@ -29,6 +29,7 @@ from zmqraft.constants import OBJECT_QUERY
 from zmqraft.core.raft import Role
 from zmqraft.errors import shown
 from zmqraft.protocol.connections import source_of
+from zmqraft.protocol.contexts import check_resources
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
@@ -183,6 +184,7 @@ class PeerSockets:
         """Create and bind the sockets, which ``stack`` closes. ``is_closing`` interrupts name resolution."""
         settings = self._settings
         self._context = stack.enter_context(zmq.Context())
+        check_resources()
         self.io_threads = IoThreads(self._context)
         if self._access is not None:
             self._authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))

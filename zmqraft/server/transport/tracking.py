@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import zmq
 
 from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.contexts import CONTEXT_THREAD_COUNT, check_resources
 from zmqraft.protocol.zmq_io import send_message
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 
@@ -26,6 +27,7 @@ def prepare_tracking() -> None:
     process.
     """
     with _prepare_lock:
+        check_resources(1 + CONTEXT_THREAD_COUNT)  # The thread has a context of its own.
         # Creating a tracked frame starts the thread.
         zmq.Frame(b"", track=True, copy=False, copy_threshold=0)
 
