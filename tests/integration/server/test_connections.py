@@ -117,3 +117,15 @@ def test_shortage_is_an_error(tmp_path: Path, kind: str, lacking: str) -> None:
         pytest.skip("needs root on Linux")
     done = run_program("short_of_resources", kind, lacking, f"127.0.0.1:{free_ports(1)[0]}", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
+
+
+def test_bind_without_a_free_descriptor_is_an_error(tmp_path: Path) -> None:
+    done = run_python(
+        "import resource, zmq\n"
+        "from zmqraft.server.transport.binding import bind\n"
+        "with zmq.Context() as context, context.socket(zmq.ROUTER) as router:\n"
+        "    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n"
+        f"    next(bind(router, 'tcp://127.0.0.1:{free_ports(1)[0]}'))",
+        tmp_path,
+    )
+    assert "Too many open files: '/dev/null'" in done.stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import os
 import secrets
 import socket
 import threading
@@ -139,6 +140,8 @@ def bind(
     errors = []
     for numeric_url in urls:
         listener.setsockopt(zmq.IPV6, int(_is_ipv6(numeric_url)))
+        # Raise if no descriptor is free, because libzmq aborts if it cannot list the network interfaces.
+        os.close(os.open(os.devnull, os.O_RDONLY))
         try:
             listener.bind(numeric_url)
         except zmq.ZMQError as error:
