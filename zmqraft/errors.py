@@ -9,7 +9,10 @@ arguments than the message define ``__reduce__``, so that they can be pickled.
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import reprlib
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -30,7 +33,8 @@ class ZmqRaftError(Exception):
 
     Attributes:
         request_id: If an update of the log layer has failed, but is or may be in the log, its 12-byte request id.
-            Sending it again with another id could apply it twice. Otherwise None, and always for replicated objects.
+            Sending it again with another id could apply it twice. If the caller has passed its own id, every error has
+            it, because an earlier attempt may be in the log. Otherwise None, and always for replicated objects.
     """
 
     request_id: bytes | None = None
@@ -319,6 +323,33 @@ class LeaseLostError(ZmqRaftError):
 
 class LockTimeoutError(ZmqRaftError, TimeoutError):
     """Someone else held a lock until the timeout. This is also a built-in `TimeoutError`."""
+
+
+# --- request ids -----------------------------------------------------------------------------------------------------
+
+
+def attach_request_id(error: BaseException, request_id: bytes | None) -> None:
+    """Set the ``request_id`` of an error of any class, if there is an id. No other call may share the error."""
+    if request_id:
+        vars(error)["request_id"] = request_id
+
+
+@contextlib.contextmanager
+def attaching_request_id(request_id: bytes | None) -> Iterator[None]:
+    """Call `attach_request_id` for an error of the block. Hot paths use ``try`` instead, which costs nothing."""
+    try:
+        yield
+    except Exception as error:
+        attach_request_id(error, request_id)
+        raise
+
+
+def copy_for_call(error: BaseException, request_id: bytes | None) -> BaseException:
+    """Return one call's copy of an error that several calls may share, so that none sees the request id of another."""
+    own_error = copy.copy(error).with_traceback(error.__traceback__)
+    own_error.__cause__ = error.__cause__
+    attach_request_id(own_error, request_id)
+    return own_error
 
 
 # --- formatting values ----------------------------------------------------------------------------------------------

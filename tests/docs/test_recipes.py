@@ -46,8 +46,8 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    # Two snippets are not files. `test_log_layer_testing_example` runs one, and test_readme.py the other.
-    assert len(shown) == page.count("```python") - (2 if name == "log-layer" else 0)
+    # Three snippets are not files. The next test, test_readme.py and simulation/test_calls.py each run one.
+    assert len(shown) == page.count("```python") - (3 if name == "log-layer" else 0)
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import re
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from random import Random
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
 from simulator.cluster import SimulatedCluster
+from simulator.disk import DISK_SIZE
 from simulator.histories import HistoryError, Operation, check_key_values
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.constants import COMMIT_NOTICE, READ_INDEX
+from zmqraft.errors import (
+    AccessDeniedError,
+    ClosedError,
+    CommandError,
+    DiskFullError,
+    OutcomeUnknownError,
+    RequestExpiredError,
+    ResultForgottenError,
+    ZmqRaftError,
+)
+from zmqraft.protocol import new_request_id
 
 both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
 
@@ -325,3 +344,100 @@ def test_forgotten_swap_has_taken_effect() -> None:
     check_key_values([swap, Operation("c", b"", ("get", "k"), 3.0, 4.0, result="new")])
     with pytest.raises(HistoryError):
         check_key_values([swap, Operation("c", b"", ("get", "k"), 3.0, 4.0, result=None)])
+
+
+# --- retries by the caller --------------------------------------------------------------------------------------------
+
+
+def test_refused_batch_gives_each_caller_only_its_own_id() -> None:
+    cluster = CallCluster(inline=False)
+    local = cluster.follower.host.local_updates
+    own_ids = [new_request_id(), None, new_request_id()]
+    futures = [local.submit(encode_command("get", "k0"), own_id, None) for own_id in own_ids]
+    cluster.run_until(lambda: local.pending)
+    (batch,) = local.pending.values()
+    local.client(IoThread).session.fail(batch, AccessDeniedError("no"))
+    assert [future.exception(0).request_id for future in futures] == own_ids
+
+
+def documented_retry_loop(cluster: CallCluster) -> Any:
+    """Return the function of docs/log-layer.md, "When an update fails", on the cluster's clocks."""
+    page = (Path(__file__).parents[2] / "docs/log-layer.md").read_text(encoding="utf-8")
+    (source,) = re.findall(r"### When an update fails.*?```python\n(.*?)```", page, re.DOTALL)
+    names: dict[str, Any] = {}
+    exec(source, names)
+    numbers = itertools.count()
+    names["new_request_id"] = lambda: int(1_800_000_000 + cluster.now).to_bytes(4) + next(numbers).to_bytes(8)
+    names["time"] = SimpleNamespace(monotonic=lambda: cluster.now, sleep=cluster.run)
+    return names["apply_once"]
+
+
+@pytest.mark.slow
+def test_documented_retry_loop_applies_each_update_once() -> None:
+    """Each update meets two faults, so that its retry also fails, and mostly in another way."""
+    cluster = CallCluster(inline=False)
+    faults: list[str] = []
+    errors: set[type] = set()
+
+    def set_free_size(size: int) -> None:
+        for peer in cluster.peers.values():
+            peer.disk.free_size = size
+        cluster.run(10.0)
+
+    def attempt(peer: SimulatedPeer, data: bytes, *, request_id: bytes | None, timeout: float) -> bytes | None:
+        fault = faults.pop() if faults else None
+        cluster.finish(cluster.client.apply())
+        local = peer.host.local_updates
+        last_index = cluster.current_leader.log.last_index
+        if fault == "closed before":
+            local.close()
+        elif fault == "full disks":
+            set_free_size(0)
+        try:
+            future = local.submit(data, request_id, timeout)
+            leader = cluster.current_leader
+            cluster.run_until(lambda: future.done() or leader.log.last_index > last_index)
+            if fault == "closed during":
+                local.close()
+            elif fault == "partition":
+                cluster.partition(*cluster.ids)
+            elif fault == "crash of the others":
+                for other_id in sorted({*cluster.ids} - {peer.id}):
+                    cluster.power_cut(other_id)
+            cluster.run_until(future.done, 2 * timeout)
+            return future.result()
+        except ZmqRaftError as error:
+            errors.add(type(error))
+            assert error.request_id == request_id  # noqa: PT017
+            raise
+        finally:
+            if fault == "full disks":
+                set_free_size(DISK_SIZE)
+            cluster.heal()
+            cluster.kill(peer.id)
+            cluster.start(*(each.id for each in cluster.peers.values() if each not in cluster.alive))
+
+    apply_once = documented_retry_loop(cluster)
+    callers = [SimpleNamespace(apply=partial(attempt, peer)) for peer in cluster.peers.values()]
+    kinds = ["closed before", "closed during", "partition", "crash of the others", "full disks"]
+    indexes = {}
+    for pair in itertools.product(kinds, repeat=2):
+        faults[:] = pair
+        data = encode_command("put", "payment", pair)
+        indexes[data], _ = json.loads(apply_once(callers, data))
+    cluster.finish(cluster.client.apply())
+    log = cluster.current_leader.log
+    entries = [log.read(index, index, 1).entry(0) for index in range(1, log.last_index + 1)]
+    assert [(entry.data, entry.index) for entry in entries if entry.data in indexes] == [*indexes.items()]
+    assert errors == {ClosedError, OutcomeUnknownError, DiskFullError}
+
+
+@pytest.mark.parametrize(
+    ("error", "attempts"),
+    [(RequestExpiredError(), 1), (CommandError(), 1), (ResultForgottenError(7), 1), (OutcomeUnknownError(), 3)],
+)
+def test_documented_retry_loop_gives_up(error: Exception, attempts: int) -> None:
+    caller = Mock(apply=Mock(side_effect=error))
+    with pytest.raises(type(error)):
+        documented_retry_loop(CallCluster(inline=False))([caller], b"tea", seconds=1.5)
+    assert caller.apply.call_count == attempts

@@ -31,6 +31,7 @@ from zmqraft.client.session.requests import (
     ProtocolRequest,
 )
 from zmqraft.client.session.subscription import Broadcast
+from zmqraft.errors import attaching_request_id
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id
@@ -70,8 +71,9 @@ class ZmqProtocolSocket(LogClientBase):
         Returns:
             The decoded fields of the reply.
         """
-        request = ProtocolRequest(protocol, self._secret, values, request_id)
-        return cast("tuple[Any, ...]", await self._send(request, timeout))
+        with attaching_request_id(request_id):
+            request = ProtocolRequest(protocol, self._secret, values, request_id)
+            return cast("tuple[Any, ...]", await self._send(request, timeout))
 
     async def request_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> list[bytes]:
         """Send a custom message to the peer's state machine, and return the first reply.
@@ -201,8 +203,9 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry that started the change.
         """
-        request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
-        return cast(int, await self._send(request, timeout))
+        with attaching_request_id(request_id):
+            request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
+            return cast(int, await self._send(request, timeout))
 
     async def add_member(self, peer_id: str, url: str, *, timeout: float | None = None) -> int:
         """Add a member, and wait until the change is complete. Start the new peer first.

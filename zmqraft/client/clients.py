@@ -38,6 +38,7 @@ from zmqraft.client.session.requests import (
     Request,
 )
 from zmqraft.client.session.subscription import Broadcast
+from zmqraft.errors import attaching_request_id
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id
@@ -186,8 +187,9 @@ class ZmqProtocolSocket(LogClientBase):
             RequestTimeoutError: The timeout expired.
             ClosedError: The client is closed.
         """
-        request = ProtocolRequest(protocol, self._secret, values, request_id)
-        return cast("tuple[Any, ...]", self._call(request, timeout))
+        with attaching_request_id(request_id):
+            request = ProtocolRequest(protocol, self._secret, values, request_id)
+            return cast("tuple[Any, ...]", self._call(request, timeout))
 
     def request_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> list[bytes]:
         """Send a custom message to the peer's state machine, and return the first reply.
@@ -275,7 +277,7 @@ class RaftRequests(ZmqProtocolSocket):
             A future of the log index. It fails with the errors of `request_update`.
 
         Raises:
-            RequestTimeoutError: The timeout expired while waiting for capacity. The update was not sent.
+            RequestTimeoutError: The timeout expired while waiting for capacity. This attempt was not sent.
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
@@ -435,8 +437,9 @@ class RaftRequests(ZmqProtocolSocket):
             NotLeaderError: This is a single-peer client, and its peer is not the leader.
             ClosedError: The client is closed.
         """
-        request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
-        return cast(int, self._call(request, timeout))
+        with attaching_request_id(request_id):
+            request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
+            return cast(int, self._call(request, timeout))
 
     def add_member(self, peer_id: str, url: str, *, timeout: float | None = None) -> int:
         """Add a member, and wait until the change is complete. Start the new peer first.

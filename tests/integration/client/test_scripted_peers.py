@@ -15,8 +15,9 @@ from support.both_clients import Clients, until
 from support.command import free_ports
 from support.fake_peers import SECRET, FakePeers, Frames, fake_peers, numbers
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
-from zmqraft.constants import ABSENT
+from zmqraft.constants import ABSENT, CONFIG_UPDATE, DENIED, REQUEST_UPDATE
 from zmqraft.errors import (
+    AccessDeniedError,
     ClosedError,
     ConfigUpdateRefusedError,
     DiskFullError,
@@ -89,6 +90,32 @@ class TestFailover:
         scripted["1"].script[b"="] = append_and_resign
         scripted["2"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, None, "full")]
         with_client(clients, scripted, scenario)
+
+    @pytest.mark.parametrize("error_type", [AccessDeniedError, RequestTimeoutError, ClosedError])
+    def test_every_error_has_the_callers_id(self, clients: Clients, scripted: FakePeers, error_type: Any) -> None:
+        request_id = new_request_id()
+        timeout = SHORT_S if error_type is RequestTimeoutError else LONG_S
+
+        async def scenario(client: Any) -> None:
+            stream = client.request_updates([(request_id, b"data")], timeout=timeout)
+            if error_type is ClosedError:
+                await client.close()
+            elif error_type is RequestTimeoutError:
+                scripted["1"].silent = True
+                (await client.submit_update(b"takes the capacity")).add_done_callback(lambda done: done.exception())
+            for call in (
+                lambda: anext(stream),
+                lambda: client.request_update(request_id, b"data", timeout=timeout),
+                lambda: client.request_config_update(request_id, [("1", scripted["1"].url)], timeout=timeout),
+                lambda: client.request(Protocols.REQUEST_UPDATE, b"data", request_id=request_id, timeout=timeout),
+            ):
+                with pytest.raises(error_type) as caught:
+                    await call()
+                assert caught.value.request_id == request_id
+
+        for message_type in (REQUEST_UPDATE, CONFIG_UPDATE):
+            scripted["1"].script[message_type] = lambda _: [[DENIED, b"no"]]
+        with_client(clients, scripted, scenario, in_flight_max=1)
 
     def test_single_peer_restart(self, clients: Clients) -> None:
         async def scenario(client: Any) -> None:

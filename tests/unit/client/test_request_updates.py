@@ -83,8 +83,8 @@ class Harness:
         self.source = Source()
         deadlines = iter(deadlines_s)
 
-        def make(item: object) -> Update:
-            return None, cast(bytes, item), self.driver.now + next(deadlines, 1e9), None
+        def make(request_id: bytes | None, item: object) -> Update:
+            return request_id, cast(bytes, item), self.driver.now + next(deadlines, 1e9), None
 
         thread = cast(Any, self.thread)
         self.limit = InFlightLimit(thread, 1000, 1000_000)

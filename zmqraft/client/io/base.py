@@ -236,8 +236,7 @@ class LogClientBase:
         if self.closed:
             raise ClosedError("the client is closed")
 
-        def make_update(item: object) -> Update:
-            request_id, data = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+        def make_update(request_id: bytes | None, data: object) -> Update:
             content = requester.checked(data, "update")
             request_id = encode_request_id(request_id) if request_id else None
             return request_id, content, requester.deadline(timeout), None

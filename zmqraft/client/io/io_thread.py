@@ -33,7 +33,7 @@ from zmqraft.client.io.requester import RequestFutureBase
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError, ConfigurationError
+from zmqraft.errors import ClosedError, ConfigurationError, attach_request_id
 
 _log = get_logger("zmqraft.client")
 
@@ -205,8 +205,13 @@ class RequestFuture(RequestFutureBase, Future[_T]):
         if self.guard is None:
             return
         would_block = timeout != 0 and not self.done()
-        if would_block:
+        if not would_block:
+            return
+        try:
             self.guard()
+        except RuntimeError as error:
+            attach_request_id(error, self.sent_request_id())
+            raise
 
     def result(self, timeout: float | None = None) -> _T:
         if self.guard is not None and not self._is_done:

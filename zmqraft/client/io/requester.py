@@ -23,7 +23,7 @@ from zmqraft.client.io.updates import Batch, RequestFactory, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError, LocalProtocolError
+from zmqraft.errors import ClosedError, LocalProtocolError, attach_request_id, copy_for_call
 from zmqraft.protocol.frames import encode_request_id
 
 #: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
@@ -107,7 +107,7 @@ class Requester:
     def close(self, error: ClosedError | None = None) -> None:
         """Close the sockets, and fail the pending calls with ``error``. Idempotent."""
         self.is_closed = True
-        self.limit.close()
+        self.limit.close(error)
         self.driver.close(error)
 
     def __del__(self) -> None:
@@ -159,14 +159,20 @@ class CallQueue(UpdateQueue):
                 has_seat = True
             except IndexError:
                 pass
-        if has_seat:
-            deadline = self.driver.now() + seconds
-        else:
-            data = self._requester.checked(data, self._item_name)
-            deadline = await self._reserve(len(data), timeout)
-        future = self.driver.new_future()
-        future.owner = self
-        self.put((request_id, data, deadline, future))
+        try:
+            if has_seat:
+                deadline = self.driver.now() + seconds
+            else:
+                data = self._requester.checked(data, self._item_name)
+                deadline = await self._reserve(len(data), timeout)
+            future = self.driver.new_future()
+            future.owner = self
+            if request_id:
+                future.own_id = request_id
+            self.put((request_id, data, deadline, future))
+        except Exception as error:
+            attach_request_id(error, request_id)
+            raise
         return future
 
     async def _reserve(self, size: int, timeout: float | None) -> float:
@@ -219,6 +225,8 @@ class RequestFutureBase:
 
     #: The queue until the call has a request, and then the sink of that request. None after a cancellation.
     owner: CallQueue | _Callers | None = None
+    #: The request id that the caller has passed, if any.
+    own_id: bytes | None = None
 
     def cancel_request(self) -> None:
         """Cancel the request, unless it has finished."""
@@ -226,9 +234,11 @@ class RequestFutureBase:
             owner.driver.call_if_open(self._leave_owner)
 
     def sent_request_id(self) -> bytes | None:
-        """Return the request id of a pending update, or None while it is queued. Thread-safe."""
+        """Return the request id of a pending update, or None if it has none yet. Thread-safe."""
         owner = self.owner
-        return owner.request_id_of(self) if isinstance(owner, _Callers) else None
+        if self.own_id is None and isinstance(owner, _Callers):
+            return owner.request_id_of(self)
+        return self.own_id
 
     def _leave_owner(self, _now: float) -> None:
         owner = self.owner
@@ -261,7 +271,8 @@ class _Callers:
         self.deliver(result if self._request.is_batch else [result])
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self.deliver([exception] * (len(self._futures) - self._delivered_count))
+        futures = self._futures[self._delivered_count :]
+        self.deliver([None if future is None else copy_for_call(exception, future.own_id) for future in futures])
 
     def deliver(self, outcomes: Sequence[object], /) -> None:
         """Complete the next futures, one per outcome."""

@@ -20,7 +20,7 @@ from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.client.session.requests import Request, update_request
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError
+from zmqraft.errors import ClosedError, attach_request_id, copy_for_call
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
@@ -176,10 +176,11 @@ class _Batch:
     reports to `on_part_done`.
     """
 
-    __slots__ = ("_pending_count", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
+    __slots__ = ("_own_ids", "_pending_count", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
 
-    def __init__(self, pipeline: _Pipeline, request: Request, count: int, size: int) -> None:
-        self.count = count
+    def __init__(self, pipeline: _Pipeline, request: Request, own_ids: Sequence[bytes | None], size: int) -> None:
+        self._own_ids = own_ids
+        self.count = len(own_ids)
         self.size = size
         #: Whether all updates have finished, or, after a failure, all updates before the failed one.
         self.is_done = False
@@ -206,7 +207,7 @@ class _Batch:
         self._pipeline.on_batch_outcome(self)
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self.error = exception
+        self.error = copy_for_call(exception, self._own_ids[0])
         self._pipeline.on_batch_outcome(self)
 
     def on_part_done(self, position: int, outcome: int | BaseException) -> None:
@@ -218,12 +219,12 @@ class _Batch:
             self._pending_count -= 1
         else:
             # The stream ends at this update. Cancel the later updates, and wait only for the earlier ones.
-            self.error = outcome
+            self.error = copy_for_call(outcome, self._own_ids[position])
             self.cancel(position + 1)
             del self.indexes[position:]
             self._pending_count = self.indexes.count(_NO_INDEX)
         # A failure is reported at once, even if the batch is not done, so that the pipeline stops sending.
-        has_just_failed = self.error is outcome
+        has_just_failed = not isinstance(outcome, int)
         is_done = self._pending_count == 0
         if has_just_failed or is_done:
             self._pipeline.on_batch_outcome(self, is_done=is_done)
@@ -277,7 +278,7 @@ class _Pipeline(UpdateQueue):
             return
         request = update_request(self.session.secret, own_ids, payloads)
         request.deadline = deadline
-        request.sink = _Batch(self, request, len(payloads), size)
+        request.sink = _Batch(self, request, own_ids, size)
         self.batches.append(request.sink)
         self.session.start(request, now)
 
@@ -356,7 +357,7 @@ class UpdatesStream(Stream[int]):
         session: ClientSession,
         limit: InFlightLimit,
         source: UpdateInput,
-        make_update: Callable[[object], Update],
+        make_update: Callable[[bytes | None, object], Update],
         in_flight: int,
     ) -> None:
         self._driver = driver
@@ -425,11 +426,13 @@ class UpdatesStream(Stream[int]):
         pipeline = self._pipeline
         source = self._source
         while self._count < self._in_flight and not pipeline.is_stopped and not self._closed:
+            request_id = None
             try:
                 item = source.next(pipeline.signal.set)
                 if item is NOT_READY:
                     return
-                update = self._make_update(item)
+                request_id, payload = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+                update = self._make_update(request_id, payload)
                 _, data, _, _ = update
                 if not self._limit.take(len(data)):
                     await self._acquire_capacity(update, item)
@@ -437,6 +440,7 @@ class UpdatesStream(Stream[int]):
             except StopIteration:
                 return
             except Exception as error:
+                attach_request_id(error, request_id)
                 # Keep the error for later, because the indexes of the earlier updates must be returned first.
                 source.ended = True
                 self._source_error = error

@@ -70,7 +70,7 @@ class InFlightLimit:
         self._driver = driver
         self._count_max = count_max
         self._size_max = size_max
-        self._closed = False
+        self._close_reason: str | None = None
         #: Returns whether the calling thread may exceed the limit. A peer exempts its own threads, because the updates
         #: in flight cannot finish while those threads wait.
         self.is_exempt: Callable[[], bool] = lambda: False
@@ -142,15 +142,15 @@ class InFlightLimit:
             self._driver.call_if_open(lambda _: self._abandon(waiter))
             raise
 
-    def close(self) -> None:
-        """Fail all waiters with ClosedError."""
-        self._closed = True
+    def close(self, error: ClosedError | None = None) -> None:
+        """Fail all waiters and later calls with a ClosedError that has the message of ``error``."""
+        self._close_reason = self._close_reason or str(error or "the client is closed")
         for waiter in self._waiting.copy():
             waiter.signal.set()
 
     def _check_open(self) -> None:
-        if self._closed:
-            raise ClosedError("the client is closed")
+        if self._close_reason:
+            raise ClosedError(self._close_reason)
 
     def _has_capacity(self, size: int) -> bool:
         count = self._taken_count - self._released_count
@@ -175,7 +175,7 @@ class InFlightLimit:
 
     def _admit(self) -> None:
         """Reserve capacity for as many waiters as fit, in FIFO order, and wake them."""
-        while self._waiting and not self._closed:
+        while self._waiting and not self._close_reason:
             waiter = self._waiting[0]
             if not self._has_capacity(waiter.size):
                 break

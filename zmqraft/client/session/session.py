@@ -58,6 +58,7 @@ from zmqraft.errors import (
     NotSupportedError,
     RemoteProtocolError,
     ZmqRaftError,
+    copy_for_call,
 )
 from zmqraft.protocol.frames import encode_uint
 from zmqraft.protocol.schema import Protocols
@@ -813,9 +814,7 @@ def _fail_in_doubt(request: Request, error: Exception) -> None:
         request.sink.set_exception(error)
         return
     for single in request.unbatch():
-        own_error = copy.copy(error)
-        own_error.__cause__ = error.__cause__
-        own_error.request_id = single.id
+        own_error = copy_for_call(error, single.id)
         own_error.args = (
             f"{str(error).removesuffix('.')}. An attempt with request id {single.id.hex()} may or may not have been "
             "committed, so with another id, it could take effect twice.",
