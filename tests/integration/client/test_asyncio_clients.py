@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Coroutine
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +17,7 @@ from support.both_clients import Clients, until
 from support.fake_peers import SECRET, FakePeers, Frames
 from zmqraft.asyncio import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.asyncio.loop_driver import LoopSignal
-from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
+from zmqraft.client.io.waiting import InFlightLimit, ItemQueue, _BlockedUpdate
 from zmqraft.errors import ClosedError
 from zmqraft.protocol import new_request_id
 
@@ -264,6 +265,26 @@ class TestInFlightLimit:
             await asyncio.gather(*tasks, return_exceptions=True)
 
         run(scenario())
+
+    def test_waiter_leaves_without_a_search(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A search would take quadratic time when an outage makes all waiters time out."""
+
+        async def scenario() -> None:
+            limit = InFlightLimit(loop_driver(), 1, 100)
+            await limit.acquire(1, math.inf)
+            first, *others = [asyncio.ensure_future(limit.acquire(1, math.inf)) for _ in range(100)]
+            await asyncio.sleep(0)
+            for task in reversed(others):
+                task.cancel()
+            await asyncio.wait(others)
+            assert len(limit._waiting) == 1
+            limit.release(1)
+            await first
+
+        compare = Mock(return_value=False)
+        monkeypatch.setattr(_BlockedUpdate, "__eq__", compare)
+        run(scenario())
+        assert compare.call_count == 0
 
     def test_cancellation_after_admission_releases_capacity(self) -> None:
         async def scenario() -> None:

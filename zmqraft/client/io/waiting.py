@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Generic, TypeVar, cast
 
@@ -74,8 +74,10 @@ class InFlightLimit:
         #: Returns whether the calling thread may exceed the limit. A peer exempts its own threads, because the updates
         #: in flight cannot finish while those threads wait.
         self.is_exempt: Callable[[], bool] = lambda: False
-        # The updates that wait for capacity. Only callers append to this queue, and only the driver removes from it.
-        self._waiting: deque[_BlockedUpdate] = deque()
+        # The updates that wait for capacity. Only callers add to this set, and only the driver removes from it.
+        self._waiting: set[_BlockedUpdate] = set()
+        # Their order. Only the driver uses this ordered set, from which a timeout removes a waiter in constant time.
+        self._queue: OrderedDict[_BlockedUpdate, None] = OrderedDict()
         self._callers_lock = threading.RLock()
         self._taken_count = 0
         self._taken_size = 0
@@ -128,9 +130,8 @@ class InFlightLimit:
             return
         waiter = _BlockedUpdate(self._driver, size)
         try:
-            self._waiting.append(waiter)
-            # Capacity may have been released since `take` failed, in which case nothing else would admit this waiter.
-            self._driver.call(lambda _: self._admit())
+            self._waiting.add(waiter)
+            self._driver.call(lambda _: self._enqueue(waiter))
             while not waiter.is_admitted:
                 self._check_open()
                 was_woken = await waiter.signal.wait(deadline)
@@ -173,15 +174,21 @@ class InFlightLimit:
         self._released_count -= 1
         self._released_size -= size
 
+    def _enqueue(self, waiter: _BlockedUpdate) -> None:
+        self._queue[waiter] = None
+        # Capacity may have been released since `take` failed, in which case nothing else would admit this waiter.
+        self._admit()
+
     def _admit(self) -> None:
         """Reserve capacity for as many waiters as fit, in FIFO order, and wake them."""
-        while self._waiting and not self._close_reason:
-            waiter = self._waiting[0]
+        while self._queue and not self._close_reason:
+            waiter = next(iter(self._queue))
             if not self._has_capacity(waiter.size):
                 break
             # Reserve before removing the waiter, so that no caller of `take` sees an empty queue and free capacity.
             self._reserve(waiter.size)
-            self._waiting.popleft()
+            del self._queue[waiter]
+            self._waiting.discard(waiter)
             waiter.is_admitted = True
             waiter.signal.set()
 
@@ -190,11 +197,9 @@ class InFlightLimit:
         if waiter.is_admitted:
             self.release(waiter.size)
             return
-        # Search a copy, because callers may append meanwhile.
-        waiting = self._waiting.copy()
-        if waiter in waiting:
-            del self._waiting[waiting.index(waiter)]
-            self._admit()
+        self._queue.pop(waiter, None)
+        self._waiting.discard(waiter)
+        self._admit()
 
 
 class ItemQueue(Generic[_T]):
