@@ -17,12 +17,13 @@ from unittest.mock import Mock
 import pytest
 
 from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
-from simulator.cluster import SimulatedCluster
+from simulator.cluster import SECRET, SimulatedCluster
 from simulator.disk import DISK_SIZE
 from simulator.histories import HistoryError, Operation, check_key_values
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
 from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.constants import COMMIT_NOTICE, READ_INDEX
 from zmqraft.errors import (
     AccessDeniedError,
@@ -35,6 +36,8 @@ from zmqraft.errors import (
     ZmqRaftError,
 )
 from zmqraft.protocol import new_request_id
+from zmqraft.protocol.entries_flow import EntriesFlow
+from zmqraft.server.runtime.parts import NoStateMachine
 
 both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
 
@@ -193,6 +196,21 @@ def test_waiting_follower_hears_of_commit_at_once(inline: bool) -> None:
     assert cluster.now - started_at < 10 * 0.3 / 3
 
 
+@both_threads
+def test_entry_stream_has_update_that_only_a_follower_has_applied(inline: bool) -> None:
+    cluster = CallCluster(inline)
+    leader = cluster.current_leader
+    leader.disk.sync_s = 0.3
+    update = cluster.client.apply_through(cluster.follower)
+    cluster.finish(update)
+    client = cluster.follower.host.local_updates.client(IoThread)
+    sink = Mock()
+    client.driver.post(partial(client.session.start, EntriesRequest(SECRET, EntriesFlow(0, None), sink)))
+    cluster.run_until(lambda: sink.set_result.called)
+    (entries,) = sink.put.call_args.args
+    assert leader.running.last_applied < entries.last_index == update.index
+
+
 def test_flood_of_await_notices_causes_no_messages() -> None:
     cluster = CallCluster(inline=False)
     cluster.finish(cluster.client.apply_through(cluster.follower))
@@ -250,6 +268,18 @@ def test_duplicate_outlives_cancelled_call(inline: bool, cancels_after_s: float)
     cluster.finish(update)
     assert not follower.host.local_updates.pending
     assert not follower.host.local_updates.waiters
+
+
+def test_retry_on_peer_without_state_machine_fails_no_update() -> None:
+    cluster = SimulatedCluster(1)
+    cluster.make_machine = lambda _: NoStateMachine()
+    cluster.start()
+    local = cluster.peers["1"].host.local_updates
+    request_ids = [new_request_id(1_800_000_000) for _ in range(3)]
+    cluster.run_until(local.submit(b"tea", request_ids[0], None).done)
+    futures = [local.submit(b"tea", request_id, None) for request_id in request_ids]
+    cluster.run_until(lambda: all(future.done() for future in futures))
+    assert [future.result() for future in futures] == [None] * 3
 
 
 def test_client_of_founding_peer_learns_cluster_id() -> None:
@@ -382,7 +412,7 @@ def test_documented_retry_loop_applies_each_update_once() -> None:
     def set_free_size(size: int) -> None:
         for peer in cluster.peers.values():
             peer.disk.free_size = size
-        cluster.run(10.0)
+        cluster.run(2.0)
 
     def attempt(peer: SimulatedPeer, data: bytes, *, request_id: bytes | None, timeout: float) -> bytes | None:
         fault = faults.pop() if faults else None

@@ -152,7 +152,7 @@ class RaftRequests(ZmqProtocolSocket):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the log, up to the last applied index at the time of the request.
+        """Read the log, up to the leader's commit index at the time of the request.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_entries`.
 

@@ -82,7 +82,7 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
 
     It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover. If
     the requested entries have been compacted, it first yields the snapshot as `SnapshotChunk` objects. It ends at the
-    last applied index at the time of the request.
+    leader's commit index at the time of the request.
 
     Only one thread may iterate, but any thread may call `close`. If you may stop before the end, use a ``with`` block
     or call `close`. The following errors are raised during iteration.
@@ -324,7 +324,9 @@ class RaftRequests(ZmqProtocolSocket):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream:
-        """Read the log, up to the last applied index at the time of the request.
+        """Read the log, up to the leader's commit index at the time of the request.
+
+        A zmq-raft leader stops at its last applied index.
 
         If the entries after ``previous_index`` have been compacted, the stream starts with the snapshot.
 

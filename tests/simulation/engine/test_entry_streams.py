@@ -90,7 +90,7 @@ def test_count_limits_entries() -> None:
 
 
 @pytest.mark.parametrize("previous", [7, 8, 700])
-def test_empty_range_returns_last_applied(previous: int) -> None:
+def test_empty_range_returns_end_index(previous: int) -> None:
     assert Server([10] * 7).request(previous) == [(LAST, 7, 0)]
 
 
@@ -136,7 +136,7 @@ def test_streams_are_keyed_by_route() -> None:
     assert len(server.streams) == 2
 
 
-def test_stream_excludes_entries_applied_later() -> None:
+def test_stream_excludes_entries_committed_later() -> None:
     server = Server([30_000] * 12)
     assert len(server.request(0)) == 5
     server.log.append(entries(13, [10] * 5))

@@ -518,7 +518,7 @@ class _HistoryCheck:
             self.cancel()
             self.is_pending = False
         elif self._entry.done and self._read_index is None:
-            # The leader has not applied the entry. That proves no loss, because a new or deposed leader can lag behind.
+            # The leader does not serve the entry. That proves no loss, because a new or deposed leader can lag behind.
             # A read index does prove it, because a quorum confirms that the index covers every committed entry.
             self._read_index = _ReadIndex()
             self._session.start(self._read_index.request, now)

@@ -170,7 +170,7 @@ class EntryStreams:
         previous_index: int,
         count: int | None,
         offset: int | None,
-        last_applied: int,
+        end_index: int,
         now: float,
         *,
         use_packing: bool = False,
@@ -193,7 +193,7 @@ class EntryStreams:
                 return
             stream = _ServedStream(
                 previous_index,
-                end_index=last_applied,
+                end_index=end_index,
                 remaining=count,
                 expires_at=now + self._ttl,
                 use_packing=use_packing,

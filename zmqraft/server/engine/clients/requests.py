@@ -673,8 +673,10 @@ class ClientRequests:
         route = (identity, message_id)
         name = "a joining peer" if is_peer_connection(identity) else "a client"
         self.log_readers.record(identity, name, previous_index, now)
+        # A peer's own `apply` can return before this leader has applied the entry, but not before the commit.
+        end_index = min(self._raft.commit_index, self._log.last_index)
         replies = self.streams.request(
-            route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)
+            route, previous_index, count, offset, end_index, now, use_packing=bool(accepts_packed)
         )
         for reply, entries in replies:
             self.replies.append(reply, entries)
