@@ -49,6 +49,7 @@ class PeerHandle(Protocol):
         Returns:
             A future of the result. A method of the state machine may poll it, but must neither wait for it nor await
             it, because the entry is applied only after that method. Its callbacks run in another thread.
+            The peer logs a failure.
 
         Raises:
             RuntimeError: The caller is ``apply``, ``apply_entries``, ``restore`` or ``query``. Every peer, replay or
@@ -75,13 +76,13 @@ class StateMachineBase:
     def last_applied(self) -> int:
         """The last index that a persistent state machine has stored, or 0 if it starts empty.
 
-        The entry at this index must be committed. At startup, the peer calls `restore` if necessary, reads this index,
-        and resumes with the next entry.
+        The entry at this index must be committed. The peer reads it before `start`, calls `restore` if the snapshot
+        is newer, and resumes with the next entry.
         """
         return 0
 
     def start(self, peer: PeerHandle) -> None:
-        """Initialize the state machine when the peer starts, before the peer handles any message.
+        """Initialize the state machine when the peer starts, before any `restore`, entry or message.
 
         Args:
             peer: A handle for submitting updates, replying to messages and scheduling callbacks.

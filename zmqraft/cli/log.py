@@ -135,9 +135,9 @@ def read(
     output = Output()
     with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, last_term=last_term, **cluster.credentials) as entries:
         # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
-        last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
-        last_index = math.inf if follow else last_applied
-        if last_term is not None and not _may_contain(entries, first - 1, last_term, last_applied, cluster.timeout):
+        commit_index = entries.request_log_info(timeout=cluster.timeout).commit_index
+        last_index = math.inf if follow else commit_index
+        if last_term is not None and not _may_contain(entries, first - 1, last_term, commit_index, cluster.timeout):
             # The log lacks the entry that --last-term describes. The subscriber raises the error for that, but only
             # when it is read. So enter the loop below, even though there is no entry to print.
             last_index = max(last_index, first)
@@ -163,13 +163,13 @@ def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> N
         output.line(entry.data)
 
 
-def _may_contain(client: ZmqRaftClient, index: int, term: int, last_applied: int, timeout: float) -> bool:
+def _may_contain(client: ZmqRaftClient, index: int, term: int, commit_index: int, timeout: float) -> bool:
     """Return whether the log may have an entry with this index and term. False means that it certainly has none."""
-    if index > last_applied:
+    if index > commit_index:
         return False
     # The index 0 stands for the start of the log. And if later entries exist, the subscriber reads them anyway, and
     # checks the term by itself.
-    if index == 0 or index < last_applied:
+    if index == 0 or index < commit_index:
         return True
     with client.request_entries(index - 1, count=1, timeout=timeout) as items:
         return all(item.term == term for item in islice(items, 1))

@@ -215,7 +215,14 @@ class ZmqProtocolSocket(LogClientBase):
 
     def _call(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and wait for its result."""
+        self._check_can_wait(None)
         return result_or_cancel(self._send(request, timeout))
+
+    def _check_can_wait(self, request_id: bytes | None) -> None:
+        """Refuse a blocking call in a callback before it is queued, because a cancelled update can still be sent."""
+        if not self._driver.can_wait():
+            with attaching_request_id(request_id):
+                self._driver.check_can_wait()
 
     async def _wait(self, future: Any) -> Any:
         """Block until a future has its result. This coroutine never suspends."""
@@ -256,6 +263,7 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
+        self._check_can_wait(request_id)
         return result_or_cancel(self.submit_update(data, request_id=request_id, timeout=timeout))
 
     def submit_update(
@@ -566,6 +574,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
                 was appended.
             RequestError: The result is too large or not bytes, or one of the errors of `request_update` occurred.
         """
+        self._check_can_wait(request_id)
         return result_or_cancel(self.submit(data, request_id=request_id, timeout=timeout))
 
     def submit(

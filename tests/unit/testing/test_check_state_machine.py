@@ -300,3 +300,18 @@ def test_repeated_method_cannot_submit(method: str) -> None:
     setattr(Submitting, method, lambda self, _: self.peer.submit(b"tea"))
     with pytest.raises((AssertionError, RuntimeError), match=rf"Submitting.{method}\(\) cannot submit"):
         check_state_machine(Submitting, UPDATES, queries=[b""])
+
+
+def test_task_that_apply_awaits_cannot_submit() -> None:
+    class Paying(AsyncBasket):
+        async def start(self, peer: PeerHandle) -> None:
+            self.peer = peer
+
+        async def pay(self) -> None:
+            self.peer.submit(b"pay")
+
+        async def apply(self, entry: LogEntry) -> Any:
+            await asyncio.gather(self.pay())
+
+    with pytest.raises(RuntimeError, match="cannot submit"):
+        check_state_machine(Paying, UPDATES)

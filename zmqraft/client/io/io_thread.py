@@ -211,6 +211,7 @@ class RequestFuture(RequestFutureBase, Future[_T]):
             self.guard()
         except RuntimeError as error:
             attach_request_id(error, self.sent_request_id())
+            error.add_note("Only the wait has failed. The call continues, so do not submit it again.")
             raise
 
     def result(self, timeout: float | None = None) -> _T:
