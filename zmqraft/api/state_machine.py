@@ -104,7 +104,7 @@ class StateMachineBase:
 
         Raises:
             CommandError: The caller gets this error, with its message. Nothing is rolled back, so raise the error
-                before you change the state.
+                before you change the state. If a replay raises it for an entry that was accepted, the peer stops.
         """
         raise NotImplementedError
 
