@@ -31,10 +31,12 @@ def alarm() -> None:
 @alarm.command()
 @cluster_options
 def clear(address: ClusterAddress) -> int:
-    """Clear the alarm on all members.
+    """Clear the alarm on all members, for all entries so far.
 
     This repairs nothing, so run it after the deploy or the resync has finished, and follow it with 'zmqraft alarm
     check'. Requires the admin role.
+
+    Also clears it on removed members that still run, if the configuration file or --url lists them.
 
     Exits with 1 if a member still has its alarm, as when it is down. Repeat the command once it is back.
     """
@@ -42,9 +44,7 @@ def clear(address: ClusterAddress) -> int:
     if not cluster.reachable:
         raise RequestError("no peer responded; see zmqraft doctor")
     missed = cluster.members.keys() - {peer.id for peer in cluster.up}
-    for member in cluster.up:
-        if member not in cluster.zmqraft_peers:
-            continue  # zmq-raft has no alarm.
+    for member in cluster.zmqraft_peers:
         try:
             with ZmqRaftPeerClient(member.url, timeout=address.timeout, **address.credentials) as peer:
                 (reason,) = peer.request(Protocols.CLEAR_ALARM)

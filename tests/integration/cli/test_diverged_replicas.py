@@ -114,6 +114,20 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         succeed(cluster, f"backup -c cluster.yaml {tmp_path}/good.backup")
 
 
+def test_clear_reaches_a_removed_member(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
+        cluster.command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")
+        create_key(cluster.keys / "admin", "admin")
+        cluster.start("1", "2")
+        cluster.start("3", env={"FORMAT": "+%d"})
+        client = cluster.client()
+        wait_for(lambda: client.apply(b"1") and (cluster.data("3") / "alarm.json").exists(), "the alarm")
+        succeed(cluster, "member remove -c cluster.yaml 3")
+        succeed(cluster, CLEAR)
+        assert problems(cluster) & {"not a member", "diverged replicas"} == {"not a member"}
+        succeed(cluster, CHECK)
+
+
 def _check_backup_warns(cluster: ProcessCluster, file: Path) -> None:
     file.parent.mkdir(exist_ok=True)
 
