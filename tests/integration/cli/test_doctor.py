@@ -209,6 +209,16 @@ def test_remedies(healthy: Cluster) -> None:
     assert f"can reach the leader, {leader_id}" in cut_off.remedy
 
 
+def test_one_divergence_is_one_problem(healthy: Cluster) -> None:
+    (one,) = findings(healthy, "a", diverged={"leader": [5, 9], "b": [7, 12]})
+    assert one.peers == ("a", "b", "leader")
+    assert "a returned other results than b and leader, first for the entries 5 to 9" in one.message
+    leader, *others = healthy.peers
+    alarmed = replace(leader, status={**leader.status, "diverged": {"a": [5, 9], "b": [5, 9]}})
+    (each,) = findings(replace(healthy, peers=[alarmed, *others]), "a", diverged={"b": [5, 9]})
+    assert "a, b and leader returned different results" in each.message
+
+
 def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
     leader, *others = healthy.peers
     planned = elections(1, 2, 3, 4, reason="planned: a is shutting down")

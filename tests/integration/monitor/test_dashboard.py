@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from support.browser import CHROMIUM, Page, open_page
-from support.command import WAIT_TIMEOUT_S, free_ports, free_url
+from support.command import WAIT_TIMEOUT_S, free_ports, free_url, run_command
 from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft import JobQueue, Peer, Replicated, Table, command
+from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.config.settings import DataSettings, Settings, WebMonitorSettings
+from zmqraft.protocol import LogEntry
 from zmqraft.server import build_peer
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor.server import serving
@@ -85,6 +87,36 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         )
         source = source_of(stack.enter_context(build_peer(outsider)))
         page.wait_for("4 is not a member", "If it was removed, stop it.")
+
+
+class Constant(StateMachineBase):
+    def __init__(self, settings: Settings) -> None:
+        self._result = b"odd" if settings.id == "3" else b"usual"
+
+    def apply(self, entry: LogEntry) -> bytes:
+        return self._result
+
+
+def test_marks_diverged_members(tmp_path: Path) -> None:
+    settings = cluster_settings(tmp_path, 3)
+    www = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
+    with contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(build_peer(each, state_machine=Constant)) for each in settings]
+        source = source_of(peers[0])
+        stack.enter_context(serving(www, lambda: source))
+        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
+        page.wait_for("is the leader")
+        assert "Diverged" not in page.text()
+        peers[0].apply(b"x", timeout=WAIT_TIMEOUT_S)
+        page.wait_for("Diverged from 3")
+        take_screenshots(page, "diverged")
+        transfer = ("member", "transfer", "--url", settings[0].url, "--secret", SECRET.decode(), "3")
+        wait_for(lambda: run_command(*transfer).returncode == 0, "3 to lead")
+        page.wait_for("Diverged from 1 and 2")
+        peers[1].close()
+        page.wait_for("Diverged from 1 and 2", "Down for")
+        assert (page.text().count("Diverged from 3"), page.text().count("The replicas have diverged")) == (2, 1)
+        take_screenshots(page, "diverged-down")
 
 
 class Office(Replicated):

@@ -392,21 +392,18 @@ def damage_finding(cluster: Cluster, peer_id: str, status: Mapping[str, Any]) ->
 
 
 def diverged_replicas(cluster: Cluster) -> Iterator[Finding]:
-    """Report each pair of members whose results have differed, until both have cleared their alarms."""
-    ranges = defaultdict(list)
-    for peer in cluster.zmqraft_peers:
-        for other_id, indexes in peer.status["diverged"].items():
-            pair = tuple(sorted((peer.id, other_id)))
-            ranges[pair].append(indexes)
-    for pair in sorted(ranges):
-        first_index, last_index = min(ranges[pair])
-        yield Finding(
-            "diverged replicas",
-            pair,
-            f"The replicas of {names(pair)} have diverged: their state machines returned different results for the "
-            f"entries {first_index} to {last_index}.",
-            f"{DIVERGENCE_REMEDY}.",
-        )
+    """Report all alarms as one problem, because each new leader adds its own for the same difference."""
+    diverged = cluster.diverged
+    if not diverged:
+        return
+    match [peer_id for peer_id, others in diverged.items() if len(others) > 1]:
+        case [odd_id] if len(diverged[odd_id]) == len(diverged) - 1:
+            difference = f"{odd_id} returned other results than {names(diverged[odd_id])}"
+        case _:
+            difference = f"{names(diverged)} returned different results"
+    first_index, last_index = min(each for peer in cluster.zmqraft_peers for each in peer.status["diverged"].values())
+    message = f"The replicas have diverged: {difference}, first for the entries {first_index} to {last_index}."
+    yield Finding("diverged replicas", tuple(sorted(diverged)), message, f"{DIVERGENCE_REMEDY}.")
 
 
 def _is_stalled(peer: PeerResponse) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
 from zmqraft.server.monitor.checks import run_checks
-from zmqraft.server.monitor.findings import Finding
+from zmqraft.server.monitor.findings import Finding, names
 from zmqraft.server.monitor.object_checks import describe_queues
 from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
@@ -110,7 +110,7 @@ class Dashboard:
         earlier = self._recent_findings[0]
         self._recent_findings.append(findings)
         return {
-            "members": [_member(peer) for peer in self.cluster.peers],
+            "members": [_member(self.cluster, peer) for peer in self.cluster.peers],
             "leaders": self.leader_changes(),
             "findings": [
                 {"message": each.message, "remedy": each.remedy, "blocksWrites": each.blocks_writes}
@@ -184,8 +184,11 @@ def _operation_count(peer: PeerResponse) -> int | None:
     return peer.log.commit_index if peer.log and peer.log.is_leader else None
 
 
-def _member(peer: PeerResponse) -> dict[str, Any]:
+def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
+    with suppress(*STATUS_ERRORS):
+        if others := cluster.diverged.get(peer.id):
+            member["divergedFrom"] = names(others)
     if (log := peer.log) is not None:
         copied = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()}
         member["status"] = copied | {

@@ -115,6 +115,16 @@ class Cluster:
         """The class name of each reachable peer's state machine, or None, by ID. Omits zmq-raft and objects."""
         return {peer.id: peer.status["stateMachine"] for peer in self.reachable if "stateMachine" in peer.status}
 
+    @cached_property
+    def diverged(self) -> dict[str, set[str]]:
+        """The peers from which each peer has diverged, by ID, according to the alarm of either side."""
+        others = defaultdict(set)
+        for peer in self.zmqraft_peers:
+            for other_id in peer.status["diverged"]:
+                others[peer.id].add(other_id)
+                others[other_id].add(peer.id)
+        return dict(others)
+
     @property
     def leader_objects(self) -> Mapping[str, Any] | None:
         """The status of the replicated objects on the leader, if any."""
