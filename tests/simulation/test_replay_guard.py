@@ -77,13 +77,18 @@ def test_rollback_of_all_peers_is_refused_until_rolled_forward() -> None:
     assert service.answers() == dict.fromkeys("123", b"bid cancel")
 
 
-def test_deleting_the_file_gives_up_the_update() -> None:
+@pytest.mark.parametrize("is_running", [False, True])
+def test_deleting_the_file_gives_up_the_update(is_running: bool) -> None:
+    """A peer that a supervisor has restarted may have read the file already, and wait for a quorum."""
     service = Service(1)
     service.update(b"bid", b"cancel")
+    service.deploy(OLD)
     service.peers["1"].disk.unlink("/data/log.accepted")
-    for _ in range(2):
+    if not is_running:
         service.deploy(OLD)
+    for _ in range(2):
         assert service.answers() == {"1": b"bid"}
+        service.deploy(OLD)
 
 
 def test_rolling_rollback_stops_only_the_first_peer() -> None:

@@ -118,14 +118,20 @@ class ReplayGuard:
     def _check_rejection(self, index: int, error: CommandError) -> None:
         number, bit = divmod(index, _BLOCK_LENGTH)
         block = self._blocks.get(number)
-        if block is not None and block.accepted & (1 << bit):
-            # A state machine on disk may have stored this batch already, so that the next start would not replay it.
-            block.refused_index = index
-            self._dirty.add(number)
-            raise self._refusal(
-                f"entry {index} before its restart, but the state machine now rejects it: {error!r:.500}",
-                "start the code that accepts it: undo the rollback, or make apply() deterministic",
-            )
+        if block is None or not block.accepted & (1 << bit):
+            return
+        if self._fs.kind(self._path) is None:
+            # The operator has given up such updates while this peer was waiting for a quorum.
+            for each in self._blocks.values():
+                each.accepted = 0
+            return
+        # A state machine on disk may have stored this batch already, so that the next start would not replay it.
+        block.refused_index = index
+        self._dirty.add(number)
+        raise self._refusal(
+            f"entry {index} before its restart, but the state machine now rejects it: {error!r:.500}",
+            "start the code that accepts it: undo the rollback, or make apply() deterministic",
+        )
 
     def _refusal(self, problem: str, remedy: str) -> PeerFailedError:
         return PeerFailedError(
