@@ -1,7 +1,7 @@
 """Identify a path as a data directory, log or single file, and inspect file headers.
 
-An index file or a snapshot is recognized by its first bytes, so a copied or renamed file can still be inspected. Other
-files are identified by their name, or else by a guess from their first byte. Nothing is written, created or locked.
+A file is recognized by its content, so a renamed copy can be inspected, or else by the name that a peer gives it.
+Weaker evidence would let a destroyed backup pass for a torn state file. Nothing is written, created or locked.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zmqraft.storage.fs.token_file import read_segments
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
-from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.raft_persistence import is_state_file, read_state_file
 from zmqraft.storage.state.records import TornRecord
 
 #: The names in a data directory.
@@ -31,8 +31,6 @@ _STATES: Final = ("raft.pers", "state.pers")
 #: The header of an index file or a snapshot consists of segments, each named by a *token* of 4 bytes; see
 #: ``fs/token_file.py``. This maps the first token of a header to the token that ends the header.
 _LAST_TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
-#: The bytes with which a MessagePack map, and so a state file, can begin: fixmap, map 16 and map 32.
-_MAP_TYPE_BYTES: Final = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
 
 
 class PathKind(Enum):
@@ -75,12 +73,12 @@ def detect_kind(fs: FileSystem, path: str) -> PathKind:
 
 def _kind_of_directory(fs: FileSystem, path: str) -> PathKind:
     has_files = any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES))
-    if has_files or fs.kind(f"{path}/{_LOG}") == "directory":
+    if has_files or LogDirectory(fs, f"{path}/{_LOG}").index_files():
         return PathKind.DATA
     if LogDirectory(fs, path).index_files():
         return PathKind.LOG
     raise StorageError(
-        f"{path}: not the data directory of a peer: it has none of {', '.join((*_STATES, _SNAPSHOT))} and {_LOG}/; "
+        f"{path}: not the data directory of a peer: it has no {', '.join((*_STATES, _SNAPSHOT))} or index files; "
         "pass one peer's directory (named after the peer id with data.appendIdToPath)"
     )
 
@@ -95,14 +93,15 @@ def _kind_of_file(fs: FileSystem, path: str) -> PathKind:
         return PathKind.SNAPSHOT
     if name.endswith(INDEX_FILE_SUFFIX):
         return PathKind.INDEX
-    if ".pers" in name:
-        return PathKind.STATE
-    if name.startswith(_SNAPSHOT):
+    if name == _SNAPSHOT:
         return PathKind.SNAPSHOT
-    # A state file has no token. A single byte is weak evidence, so this check comes after the names.
-    if start and start[0] in _MAP_TYPE_BYTES:
+    if name in _STATES or is_state_file(fs, path):
         return PathKind.STATE
-    raise StorageError(f"{path}: not an index file, snapshot or state file: it begins with {start!r}")
+    found = f"begins with {start!r}" if start else "is empty"
+    raise StorageError(
+        f"{path}: damaged, or an unknown kind of file: it {found}; if it is a state file, pass a copy named "
+        f"{' or '.join(_STATES)}"
+    )
 
 
 def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:

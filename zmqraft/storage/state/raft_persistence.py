@@ -72,6 +72,14 @@ _RAFT_FIELDS: Final[Mapping[str, Field]] = {
 _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_integer, encode_integer)}
 
 
+def is_state_file(fs: FileSystem, path: str) -> bool:
+    """Return whether a file begins with an intact record that has a checksum, or a field of either state file."""
+    with fs.open_scoped(path) as handle:
+        content = fs.pread(handle, STATE_READ_SIZE_MAX, 0)
+    first = next(read_records(path, content, {**_RAFT_FIELDS, **_STATE_FIELDS}, always_durable=False), None)
+    return isinstance(first, StateRecord) and (first.has_checksum or bool(first.values))
+
+
 def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | TornRecord | CorruptionError]]:
     """Return a state file's size and the output of `read_records`. The file name selects the schema."""
     with fs.open_scoped(path) as handle:
