@@ -17,6 +17,8 @@ import msgpack
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.storage.fs.file_system import FileSystem
 
+#: The token of the segment with checksums, which zmq-raft does not write.
+CRCS: Final = b"CRCS"
 #: Token, length.
 _HEAD: Final = struct.Struct("<4sI")
 #: Maximum number of segments in a valid header. This bounds the time spent parsing garbage.
@@ -89,6 +91,15 @@ def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: by
         segments.setdefault(token, Segment(data_offset, length))
         offset = data_offset + length + padding_size(length)
     raise corruption_error(path, f"no segment {last!r} among the first {_SEGMENTS_MAX}", offset)
+
+
+def check_no_checksums(path: str, header: bytes, segments: dict[bytes, Segment], length: int) -> None:
+    """Raise CorruptionError if a header that lacks a CRCS segment of ``length`` bytes has traces of one."""
+    # Otherwise, a damaged token or length would let the file pass for one from zmq-raft, which is never verified.
+    head = _HEAD.pack(CRCS, length)
+    flipped = ((int.from_bytes(head) ^ (1 << bit)).to_bytes(len(head)) for bit in range(8 * len(head)))
+    if CRCS in segments or head in header or any(each in header for each in flipped):
+        raise corruption_error(path, "a damaged token or length in the header hides the checksum", offset=0)
 
 
 def iso_date(seconds: float) -> str:

@@ -50,7 +50,6 @@ from typing import Final, NamedTuple
 from zmqraft.storage._checksums import MARK_MASKS, POSITION
 from zmqraft.storage.checksums import crc32c, find_end
 
-CRCS: Final = b"CRCS"
 MARK_NONE: Final = 0
 MARK_DURABLE: Final = 1
 MARK_SYNCING: Final = 2

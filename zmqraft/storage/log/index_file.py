@@ -42,21 +42,16 @@ from zmqraft.storage.checksums import checksum_bytes, count_matching
 from zmqraft.storage.fs.failure import SECTOR_SIZE
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.token_file import (
+    CRCS,
     IncompleteHeaderError,
+    check_no_checksums,
     corruption_error,
     encode_meta,
     encode_segment,
     read_meta,
     read_segments,
 )
-from zmqraft.storage.log.checksum_segment import (
-    CRCS,
-    MARK_DURABLE,
-    RECORD_SIZE,
-    FileState,
-    Record,
-    decode_record,
-)
+from zmqraft.storage.log.checksum_segment import MARK_DURABLE, RECORD_SIZE, FileState, Record, decode_record
 
 INDEX_FILE_SUFFIX: Final = ".rlog"
 
@@ -145,12 +140,17 @@ class IndexFile:
         #: The status record that zmqraft wrote last, or None if the file has no checksums.
         self.record: Record | None = None
         checksums = segments.get(CRCS)
-        if checksums is not None and checksums.length == RECORD_SIZE + _FIELD_SIZE * capacity:
+        checksums_size = RECORD_SIZE + _FIELD_SIZE * capacity
+        if checksums is not None and checksums.length == checksums_size:
             self.checksums_offset = checksums.offset + RECORD_SIZE
             try:
                 self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
             except ValueError as error:
                 raise corruption_error(path, str(error), checksums.offset) from None
+        else:
+            table_end = segments[_RLOG].offset + length
+            after_table = fs.pread(handle, self.data_offset - table_end, table_end)
+            check_no_checksums(path, after_table, segments, checksums_size)
         #: Preallocated bytes of data. Call `allocate` before writing more.
         self.allocated = _UNBOUNDED
         self.count = 0

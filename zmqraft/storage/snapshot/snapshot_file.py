@@ -37,7 +37,9 @@ from zmqraft.storage.fs.failure import FailStop, describe, wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
 from zmqraft.storage.fs.token_file import (
+    CRCS,
     Segment,
+    check_no_checksums,
     corruption_error,
     encode_meta,
     encode_segment,
@@ -48,7 +50,6 @@ from zmqraft.storage.snapshot.context import decode_context, encode_context, for
 
 _SNAP: Final = b"SNAP"
 _DATA: Final = b"DATA"
-_CRCS: Final = b"CRCS"
 _VERSION: Final = 1
 #: Version, index, term, size.
 _HEAD: Final = struct.Struct("<IQQQ")
@@ -73,13 +74,6 @@ class _DataChecksums(NamedTuple):
 def _checksum(header: bytes, data_crc: int) -> int:
     """Compute a snapshot's checksum from its header (checksum field zeroed) and the CRC32C of its data."""
     return crc32c(_CRC.pack(data_crc), crc32c(header))
-
-
-def _has_checksum_remains(header: bytes) -> bool:
-    """Return whether a header contains the token and the length of a CRCS segment, with at most one flipped bit."""
-    head = encode_segment(_CRCS, bytes(_CHECKSUM.size))[: -_CHECKSUM.size]
-    flipped = ((int.from_bytes(head) ^ (1 << bit)).to_bytes(len(head)) for bit in range(8 * len(head)))
-    return head in header or any(each in header for each in flipped)
 
 
 class SnapshotFile(SnapshotBase):
@@ -199,7 +193,7 @@ class SnapshotFile(SnapshotBase):
 
     def _is_version_damaged(self) -> bool:
         """Return whether the checksum proves that the file was written with the known version."""
-        segment = self._segments.get(_CRCS)
+        segment = self._segments.get(CRCS)
         if segment is None or segment.length != _CHECKSUM.size:
             return False
         header = bytearray(self._header_bytes())
@@ -208,7 +202,7 @@ class SnapshotFile(SnapshotBase):
             self._verify_checksum(header, segment.offset, self._read_blocks())
         except CorruptionError:
             return False
-        return self.has_checksum
+        return True
 
     def _verify(self, written: _DataChecksums | None) -> None:
         self.meta = read_meta(self._fs, self._open_handle(), self._segments)
@@ -219,12 +213,12 @@ class SnapshotFile(SnapshotBase):
             data_crc = written.total
         header = self._header_bytes()
         self._header_crc = crc32c(header)
-        segment = self._segments.get(_CRCS)
+        segment = self._segments.get(CRCS)
         if segment is not None and segment.length == _CHECKSUM.size:
             self._verify_checksum(bytearray(header), segment.offset, data_crc)
-        elif _has_checksum_remains(header):
-            # A damaged token or length can hide segments. The rest would pass for a snapshot from zmq-raft.
-            raise corruption_error(self.path, "a damaged token or length in the header hides the checksum", offset=0)
+            self.has_checksum = True
+        else:
+            check_no_checksums(self.path, header, self._segments, _CHECKSUM.size)
         # Decode the context eagerly, so that corruption is detected on opening.
         context = self._decode_context(header)
         self._requests_expired_until = max(context.requests_expired_until, self.requests_unknown_until)
@@ -251,10 +245,12 @@ class SnapshotFile(SnapshotBase):
     def _verify_checksum(self, header: bytearray, offset: int, data_crc: int) -> None:
         """Verify the checksum in the segment whose data starts at ``offset``."""
         version, stored = _CHECKSUM.unpack_from(header, offset)
-        self.has_checksum = version == _VERSION
+        if version != _VERSION:
+            problem = f"unknown checksum version {version} at offset {offset} (known: {_VERSION})"
+            raise corruption_error(self.path, problem, offset)
         # The checksum was computed with its own field zeroed.
         _CHECKSUM.pack_into(header, offset, version, 0)
-        if version == _VERSION and stored != _checksum(bytes(header), data_crc):
+        if stored != _checksum(bytes(header), data_crc):
             checksum_offset = offset + _CRC.size
             problem = f"the snapshot of index {self.index} does not match its checksum, stored at {checksum_offset}"
             raise corruption_error(self.path, problem, checksum_offset)
@@ -300,7 +296,7 @@ class SnapshotFile(SnapshotBase):
         A snapshot from zmq-raft omits the request ids of its entries, but none of these ids is newer than the file. A
         snapshot from zmqraft lacks no id, so the value is 0.
         """
-        is_from_zmqraft = _CRCS in self._segments
+        is_from_zmqraft = CRCS in self._segments
         if is_from_zmqraft or self.index == 0:
             return 0
         try:
@@ -444,7 +440,7 @@ class SnapshotWriter(FailStop):
     def _header_prefix(self, checksum: int) -> bytes:
         """Encode the header up to the context. `finish` writes this part again, with the final size and checksum."""
         head = encode_segment(_SNAP, _HEAD.pack(_VERSION, self.index, self.term, self.size))
-        checksum_segment = encode_segment(_CRCS, _CHECKSUM.pack(_VERSION, checksum))
+        checksum_segment = encode_segment(CRCS, _CHECKSUM.pack(_VERSION, checksum))
         return b"".join((head, self._meta, checksum_segment))
 
     def _open_handle(self) -> int:

@@ -73,7 +73,7 @@ def encode_record(record: Mapping[str, Any]) -> bytes:
 def _checksum_problem(record: Mapping[Any, Any], data: bytes) -> str | None:
     """Describe a checksum mismatch, or return None. A record without a checksum passes."""
     if _CHECKSUM_KEY not in record:
-        return None
+        return "the key of its checksum is damaged" if _ends_with_checksum(data) else None
     covered = data[:-_CRC_SIZE]
     if not covered.endswith(_TRAILER) or record[_CHECKSUM_KEY] != crc32c(covered):
         return "it does not match its checksum"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,9 +15,10 @@ from simulator.disk import SimulatedDisk
 from support.crash_scenarios import open_repaired
 from support.logs import batch_of, make_entry, random_entry, read_all
 from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
-from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
+from zmqraft.storage.fs.token_file import encode_segment
 from zmqraft.storage.recovery.verification import FileReport, Severity, verify
 
 COMPAT = Path(__file__).parents[3] / "compat" / "data"
@@ -158,25 +160,12 @@ def test_flip_each_byte_of_state_file(caplog: pytest.LogCaptureFixture) -> None:
         state.update_vote(term, str(term % 3))
     state.update_peers([("1", "tcp://127.0.0.1:8047")], b"123456789012", 40)
     state.close()
-    corrupt = 0
     for disk, offset, _ in flipped(intact, "/data/raft.pers"):
-        reports = verify("/data/raft.pers", fs=read_only(disk))
-        try:
-            state = open_state(disk)
-        except ConfigurationError:
-            continue
-        except CorruptionError:
-            corrupt += 1
-            bad = found(reports, Severity.BAD)
-            assert bad, offset
-            assert None not in [location[1] for location in bad]
-        else:
-            # Corruption goes undetected only in the checksum's key.
-            assert not found(reports, Severity.BAD), offset
-            assert (state.current_term, state.voted_for, state.peers_index) == (5, "2", 40)
-            assert b"crc32c" in intact.content("/data/raft.pers")[max(offset - 6, 0) : offset + 7]
-            state.close()
-    assert corrupt > 200
+        bad = found(verify("/data/raft.pers", fs=read_only(disk)), Severity.BAD)
+        assert bad, offset
+        assert None not in [location[1] for location in bad]
+        with pytest.raises(CorruptionError):
+            open_state(disk)
 
 
 def test_flip_each_byte_of_snapshot() -> None:
@@ -190,10 +179,29 @@ def test_flip_each_byte_of_snapshot() -> None:
         except CorruptionError:
             assert found(reports, Severity.BAD), offset
         else:
-            # The changed byte was in the name or length of a segment, or in the version.
+            # The changed byte was in the name or length of a segment.
             assert not found(reports, Severity.BAD), offset
             assert (snapshot.index, snapshot.term, snapshot.read(0, 99)) == (12, 3, b"the state of it")
             snapshot.close()
+
+
+@pytest.mark.parametrize(
+    ("path", "label", "size"), [("/data/snap", b"CRCS", 12), (FIRST, b"CRCS", 8), ("/data/raft.pers", b"crc32c", 6)]
+)
+def test_flipped_bit_does_not_turn_off_checksums(path: str, label: bytes, size: int) -> None:
+    intact = log_disk(closed=True)
+    start = intact.content(path).index(label)
+    for offset, bit in itertools.product(range(start, start + size), range(8)):
+        disk = intact.crash()
+        disk.flip(path, offset, bit)
+        assert found(verify(path, fs=disk), Severity.BAD), (offset, bit)
+
+
+@pytest.mark.parametrize("path", ["/data/snap", FIRST])
+def test_checksums_of_unknown_size_are_bad(path: str) -> None:
+    disk = log_disk(closed=True)
+    disk.put(path, 0, disk.content(path).replace(b"CRCS", encode_segment(b"CRCS", bytes(200)) + b"OTHR"))
+    assert found(verify(path, fs=disk), Severity.BAD)
 
 
 @pytest.mark.parametrize("path", [FIRST, SECOND])
@@ -353,6 +361,7 @@ def test_corrupt_entry_is_harmless_once_the_snapshot_covers_it() -> None:
 
 
 def test_rejects_non_data_paths(tmp_path: Path) -> None:
+    (tmp_path / "log").mkdir()  # as in /var
     with pytest.raises(StorageError, match="not the data directory"):
         verify(tmp_path)
     with pytest.raises(StorageError, match="no such file"):
@@ -360,6 +369,25 @@ def test_rejects_non_data_paths(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("hello")
     with pytest.raises(StorageError, match="begins with b'hell'"):
         verify(tmp_path / "text")
+
+
+@pytest.mark.parametrize("name", ["monday", "orders.persistence.backup", "orders.pers", "snapshot.backup"])
+def test_file_with_another_name_is_identified_by_content(name: str, tmp_path: Path) -> None:
+    path = tmp_path / name
+    store_term(path)
+    assert [report.severity for report in verify(path)] == [None]
+    path.write_bytes(b"\x81\xablastApplied\x07")
+    assert [report.severity for report in verify(path)] == [Severity.UNKNOWN]
+    for destroyed in (b"", bytes(600), b"\x81\xc5\xff\xffrest", b"\x80" * 9, b"\x81\xa1a\x01"):
+        path.write_bytes(destroyed)
+        with pytest.raises(StorageError, match="unknown kind of file"):
+            verify(path)
+
+
+def test_ignores_other_files_in_data_directory() -> None:
+    disk = log_disk(closed=True)
+    disk.pwrite(disk.open("/data/log.accepted", write=True, create=True), b"torn", 0)
+    assert {report.severity for report in verify("/data", fs=disk)} == {None}
 
 
 def test_repairs_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:

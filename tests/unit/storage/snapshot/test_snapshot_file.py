@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import itertools
 from pathlib import Path
@@ -16,6 +15,7 @@ from zmqraft.api import SnapshotContext
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import CorruptionError, StorageError, StorageFailedError
 from zmqraft.storage import SnapshotFile, SnapshotWriter
+from zmqraft.storage.snapshot.context import SnapshotFormatError
 
 
 def test_write_and_read(tmp_path: Path) -> None:
@@ -143,27 +143,21 @@ def test_rejects_corrupt_header(tmp_path: Path, offset: int, data: bytes, part: 
 
 
 @pytest.mark.parametrize("host_name_size", range(1, 33, 4))
-def test_each_flipped_bit_is_detected_or_harmless(host_name_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_flipped_bit_is_detected(host_name_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The host name moves the segments, which decides whether a damaged length skips to the start of another one."""
     disk = SimulatedDisk()
     monkeypatch.setattr(disk, "host_name", lambda: "h" * host_name_size)
     context = SnapshotContext([["a", "tcp://127.0.0.1:8047"]], 3, b"", 1000, is_zmqraft=True, is_rewritten=True)
     SnapshotFile.create("/snap", 7, 2, [b"the state"], fs=disk, context=context).close()
-
-    def read_all() -> tuple[object, ...]:
-        with contextlib.closing(SnapshotFile.open("/snap", fs=disk)) as snapshot:
-            metadata = (snapshot.index, snapshot.term, snapshot.meta, snapshot.context, snapshot.requests_expired_until)
-            return *metadata, snapshot.read(0, snapshot.size)
-
-    expected = read_all()
     intact = disk.content("/snap")
     handle = disk.open("/snap", write=True)
     for offset, bit in itertools.product(range(len(intact)), range(8)):
         damaged = bytearray(intact)
         damaged[offset] ^= 1 << bit
         disk.pwrite(handle, bytes(damaged), 0)
-        with contextlib.suppress(CorruptionError):
-            assert read_all() == expected, f"bit {bit} of byte {offset}"
+        with pytest.raises(CorruptionError) as caught:
+            SnapshotFile.open("/snap", fs=disk)
+        assert not isinstance(caught.value, SnapshotFormatError), "that would prevent the repair"
 
 
 def test_ignores_unreadable_meta(tmp_path: Path) -> None:
