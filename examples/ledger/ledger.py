@@ -28,12 +28,25 @@ KEY_TTL = 24 * 3600
 PAGE_SIZE = 1000
 
 
-class State(msgspec.Struct):
+class Receipt(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True, gc=False):
+    """A past request. Its command and result are JSON text, so a release that lacks their types can restore it."""
+
+    time: float
+    command: str
+    result: str
+
+
+class State(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """A new field must keep its default until a new kind of entry changes it.
+
+    Until then, ``omit_defaults`` keeps it out of snapshots and checksums, so old and new releases agree on both.
+    From then on, ``forbid_unknown_fields`` stops an old release, which would drop the field's data.
+    """
+
     balances: dict[str, int] = {}
     acknowledged: int = 0  # the number of the last posting that has left the outbox
     outbox: list[Posting] = []
-    # The requests of the last KEY_TTL seconds and their results, by key, oldest first.
-    requests: dict[str, tuple[Request, Result]] = {}
+    receipts: dict[str, Receipt] = {}  # of the last KEY_TTL seconds, by key, oldest first
 
     @property
     def last_number(self) -> int:
@@ -43,7 +56,7 @@ class State(msgspec.Struct):
 class Ledger(StateMachineBase):
     def __init__(self) -> None:
         self.state = State()
-        self.keys: deque[str] = deque()  # finds the oldest request quickly
+        self.keys: deque[str] = deque()  # finds the oldest receipt quickly
 
     def apply(self, entry: LogEntry) -> bytes:
         try:
@@ -55,7 +68,7 @@ class Ledger(StateMachineBase):
         if isinstance(message, Acknowledge):
             self.trim_outbox(message.number)
             return b""
-        return encode(self.execute_once(message))
+        return self.execute_once(message)
 
     def trim_outbox(self, number: int) -> None:
         self.check_exists(number)
@@ -67,21 +80,22 @@ class Ledger(StateMachineBase):
         if number > self.state.last_number:
             raise CommandError(f"posting {number} does not exist; was the ledger restored?")
 
-    def execute_once(self, request: Request) -> Result:
+    def execute_once(self, request: Request) -> bytes:
         self.expire_keys(request.time)
-        requests = self.state.requests
-        if request.key not in requests:
-            requests[request.key] = (request, self.execute(request.command))
-            self.keys.append(request.key)
-        first, result = requests[request.key]
-        return result if first.command == request.command else KeyReused()
+        command = encode(request.command).decode()
+        if receipt := self.state.receipts.get(request.key):
+            return receipt.result.encode() if receipt.command == command else encode(KeyReused())
+        result = encode(self.execute(request.command))
+        self.state.receipts[request.key] = Receipt(request.time, command, result.decode())
+        self.keys.append(request.key)
+        return result
 
     def expire_keys(self, now: float) -> None:
         while self.keys:
-            oldest, _ = self.state.requests[self.keys[0]]
+            oldest = self.state.receipts[self.keys[0]]
             if now < oldest.time + KEY_TTL:
                 return
-            del self.state.requests[self.keys.popleft()]
+            del self.state.receipts[self.keys.popleft()]
 
     def execute(self, command: Command) -> Result:
         balances = self.state.balances
@@ -119,4 +133,4 @@ class Ledger(StateMachineBase):
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self.state = decode(b"".join(snapshot.chunks()), type=State)
-        self.keys = deque(self.state.requests)
+        self.keys = deque(self.state.receipts)

@@ -8,10 +8,10 @@ from msgspec.json import Decoder
 Amount = Annotated[int, Meta(gt=0, le=1_000_000_000)]  # in cents
 
 
-class Message(Struct, tag=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Its JSON has the name of the class, so never rename one.
+class Message(Struct, tag=True, frozen=True, omit_defaults=True, forbid_unknown_fields=True, gc=False):
+    """Its JSON has the name of the class, so never rename one. A new field needs a default, which the JSON omits.
 
-    The state holds millions of these. With ``gc=False``, garbage collections skip them, and do not pause the peers.
+    The outbox can hold millions of these. With ``gc=False``, garbage collections skip them, and do not pause the peers.
     """
 
 

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 from fastapi.testclient import TestClient
+from msgspec import field
 from msgspec.json import encode
 
 from api import create_app
-from ledger import KEY_TTL, Ledger
+from ledger import KEY_TTL, Ledger, State
 from messages import (
     Acknowledge,
     Checksum,
@@ -26,21 +27,37 @@ from messages import (
     Transfer,
     Withdrawal,
 )
+from previous_release import PreviousLedger
 from read_model import catch_up
-from zmqraft import CommandError, LogEntry
+from zmqraft import CommandError, StateMachineBase
 from zmqraft.asyncio import ZmqRaft, ZmqRaftClient
+from zmqraft.storage import SnapshotFile
 from zmqraft.testing import LocalCluster, check_state_machine
 
 CHECKSUM = encode(Checksum())
 
 
-class LedgerWithoutWithdrawals(Ledger):
-    """Stands in for the previous release."""
+class NextState(State):
+    holds: list[int] = field(default_factory=list)
 
-    def apply(self, entry: LogEntry) -> bytes:
-        if b'"Withdrawal"' in entry.data:
-            raise CommandError("malformed entry")
-        return super().apply(entry)
+
+class NextLedger(Ledger):
+    """Stands in for a release that adds a field, for a command that nobody has sent yet."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.state = NextState()
+
+
+def deploy(cluster: LocalCluster, release: type[StateMachineBase]) -> None:
+    for peer_id in cluster.peers:
+        cluster.restart(peer_id, release).apply(CHECKSUM)  # both releases must agree on it, also in their replays
+
+
+def snapshot_each_member(cluster: LocalCluster) -> None:
+    cluster.wait_applied()
+    for peer in cluster.peers.values():
+        peer.compact(force=True)  # as `zmqraft snapshot` does
 
 
 def request(key: str, command: Command, time: float = 0) -> bytes:
@@ -112,14 +129,39 @@ def test_outbox_keeps_only_what_the_read_model_lacks(tmp_path: Path) -> None:
         assert read_model(cluster, tmp_path / "rebuilt.db") == {"ada": 30, "bob": 5}
 
 
-def test_deploy_adds_a_command(tmp_path: Path) -> None:
-    with LocalCluster(LedgerWithoutWithdrawals) as cluster:
+def test_deploy_and_rollback_of_a_command(tmp_path: Path) -> None:
+    withdrawal = request("3", Withdrawal("ada", 30))
+    with LocalCluster(PreviousLedger) as cluster:
         client = cluster.client()
-        for peer_id in cluster.peers:
-            client.apply(request(peer_id, Deposit("ada", 100)))
-            cluster.restart(peer_id, Ledger)
-        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 300}
-        client.apply(request("accepted", Withdrawal("ada", 230)))
-        client.apply(request("rejected", Withdrawal("ada", 500)))
-        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 70}
-        client.apply(CHECKSUM)
+        client.apply(request("1", Deposit("ada", 100)))
+        client.apply(request("2", Transfer("ada", "bob", 10)))
+        deploy(cluster, Ledger)
+        result = client.apply(withdrawal)
+        assert read_model(cluster, tmp_path / "balances.db") == {"ada": 60, "bob": 10}
+
+        snapshot_each_member(cluster)
+        deploy(cluster, PreviousLedger)
+        assert client.apply(request("4", Transfer("ada", "bob", 61))) == encode(InsufficientFunds(60))
+        assert client.apply(request("3", Deposit("ada", 30))) == encode(KeyReused())
+
+        snapshot_each_member(cluster)
+        deploy(cluster, Ledger)
+        assert client.apply(withdrawal) == result  # a retry, whose key the old release has kept
+        assert client.query(encode(GetBalance("ada"))) == b"60"
+
+
+def test_deploy_and_rollback_of_an_empty_field() -> None:
+    with LocalCluster(Ledger) as cluster:
+        client = cluster.client()
+        client.apply(request("1", Deposit("ada", 100)))
+        checksum = client.apply(CHECKSUM)
+        deploy(cluster, NextLedger)
+        assert client.apply(CHECKSUM) == checksum
+        snapshot_each_member(cluster)
+        deploy(cluster, Ledger)
+
+
+def test_rollback_does_not_drop_a_filled_field(tmp_path: Path) -> None:
+    snapshot = SnapshotFile.create(tmp_path / "snap", index=1, term=1, chunks=[encode(NextState(holds=[30]))])
+    with closing(snapshot), pytest.raises(ValueError, match="unknown field `holds`"):
+        Ledger().restore(snapshot)
