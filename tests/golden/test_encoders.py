@@ -12,6 +12,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, get_args
 
+import msgpack
 import pytest
 
 from golden import app, files, wire
@@ -19,14 +20,15 @@ from golden.record import CODEC, DATA, PACKAGE, read_samples, recipe_methods
 from support.builds import PURE
 from zmqraft import constants
 from zmqraft.replicated import messages
-from zmqraft.replicated.store import entries, keys
+from zmqraft.replicated.store import entries, formats, keys
 from zmqraft.replicated.store.codec import kinds, shapes
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import MARKERS
 
 REMEDY = """A format has changed, so this version and the previous one would misread each other's data or messages.
 Undo the change, or give it a new format number (docs/protocol.md, "Format number").
-Only if you have just added a sample, or changed nothing but the wording of a message, is the number still right.
+The log layer's messages have no number: add a message type instead (docs/protocol.md, "Extending a message").
+Neither is needed for a new sample, a reworded message, or an item that the previous release ignores (tests/upgrade).
 Then run `python -m tests.golden`, and check the result with `git diff`."""
 
 
@@ -96,6 +98,17 @@ def test_golden_messages_decode() -> None:
         ):
             if fields:
                 assert [*decode(samples[f"{name} {kind}"])] == [wire.field_value(protocol, each) for each in fields]
+
+
+def test_object_responses_ignore_what_a_later_version_appends() -> None:
+    samples: Any = read_samples("object_messages.txt")
+
+    def extended(name: str, prefix: bytes) -> bytes:
+        return prefix + msgpack.packb([*msgpack.unpackb(samples[name].removeprefix(prefix)), {"further": 1}])
+
+    response = messages.decode_response([extended("response OK", formats.PREFIX), b"further frame"])
+    assert response == (messages.Status.OK, "value", wire.POSITION)
+    assert repr(messages.decode_refusal(extended("refusal SchemaError", messages.REFUSED))) == "SchemaError('why')"
 
 
 # --- completeness: add a sample to app.py, history.py or wire.py, and run `python -m tests.golden` -------------------

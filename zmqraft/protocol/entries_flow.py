@@ -181,8 +181,8 @@ class EntriesFlow:
             RemoteProtocolError: The response is malformed.
         """
         snapshot_id = None
-        if isinstance(value, list) and len(value) == 4 and isinstance(value[-1], str):
-            *value, snapshot_id = value
+        if isinstance(value, list) and len(value) > 3 and isinstance(value[3], str):
+            *value, snapshot_id = value[:4]  # A later version may append further items.
         chunk = _decode_chunk(value, index, frames)
         if chunk.index <= self.previous_index:
             raise OutOfOrderError(f"a snapshot up to entry {chunk.index} arrived after entry {self.previous_index}")

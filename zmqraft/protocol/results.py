@@ -122,7 +122,7 @@ def _to_outcome(result: object, index: int) -> Outcome:
             return result
         case False:  # FORGOTTEN
             return ResultForgottenError(index)
-        case (int(kind), str(message)) if 0 <= kind < len(_ERRORS):
+        case (int(kind), str(message), *_) if 0 <= kind < len(_ERRORS):
             return _ERRORS[kind](message)
     raise RemoteProtocolError(f"invalid result: {result!r:.100}")
 

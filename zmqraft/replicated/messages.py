@@ -473,14 +473,14 @@ def encode_without_index(status: Status, value: Any, origin: bytes, term: int) -
 def decode_response(frames: Sequence[bytes]) -> Response:
     """Decode a response. Raises RemoteProtocolError if it is malformed."""
     try:
-        (frame,) = frames
+        frame, *_ = frames
         if not frame.startswith(formats.PREFIX):
             # Raises a more specific error if the response has the number of an unsupported format.
             formats.check(frame, "the response of the cluster")
             raise ValueError("it has no format number")
         fields = msgpack.unpackb(memoryview(frame)[len(formats.PREFIX) :], use_list=False)
         match fields:
-            case (int() as status, value, bytes() as origin, int() as term, int() as index) if status in _STATUSES:
+            case (int() as status, value, bytes() as origin, int() as term, int() as index, *_) if status in _STATUSES:
                 return Response(_STATUSES[status], value, Position(origin, term, index))
         raise ValueError(errors.shown(fields))
     except NotSupportedError as error:
@@ -535,7 +535,7 @@ def refusal(error: errors.ZmqRaftError) -> bytes:
 def decode_refusal(result: bytes) -> errors.ZmqRaftError:
     """Return the error that `refusal` has encoded. Raises RemoteProtocolError if it is malformed."""
     try:
-        name, message = msgpack.unpackb(result[1:])
+        name, message, *_ = msgpack.unpackb(result[1:])
     except (ValueError, TypeError, LookupError) as error:
         raise RemoteProtocolError(f"malformed result of a call: {error}") from None
     for error_class, known_name in _ERROR_NAMES.items():

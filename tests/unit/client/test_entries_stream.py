@@ -214,6 +214,13 @@ class TestOrder:
 
 
 class TestSnapshot:
+    def test_ignores_what_a_later_version_appends_to_the_id(self) -> None:
+        driver, reader, message = open_stream()
+        for offset, snapshot_id in enumerate(["first", "first", "second"]):
+            value = [offset, 10, 3, snapshot_id, {"further": offset}]
+            driver.reply(message, Protocols.REQUEST_ENTRIES, SNAPSHOT, value, 100, [b"x"])
+        assert reader.chunks == [(100, 0, b"x"), (100, 1, b"x")]
+
     def test_chunks_then_entries(self) -> None:
         driver, reader, message = open_stream(50, 7)
         reader.chunk(message, 0, b"0123")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 
 from support.session_driver import GRACE_S, PEERS, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
-from zmqraft.client.session.calls import ApplyRequest
+from zmqraft.client.session.calls import ApplyRequest, QueryRequest, apply_request
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
     ClusterInfo,
@@ -17,7 +18,7 @@ from zmqraft.client.session.requests import (
     UpdateRequest,
 )
 from zmqraft.client.session.session import ClientSession
-from zmqraft.constants import ABSENT, APPLY, INTEGER_MAX, REQUEST_TRANSFER, REQUEST_UPDATE
+from zmqraft.constants import ABSENT, APPLY, DENIED, FAILED, INTEGER_MAX, REQUEST_TRANSFER, REQUEST_UPDATE
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
@@ -930,3 +931,28 @@ def test_sent_apply_is_committed_by_zmq_raft_leader() -> None:
     driver.committed(update, 7)
     assert isinstance(sink.result, ResultForgottenError)
     assert (sink.result.index, sink.result.request_id) == (7, sent.id)
+
+
+@pytest.mark.parametrize(
+    ("kind", "frames", "expected"),
+    [
+        ("message", [DENIED, b"why"], "AccessDeniedError('why')"),
+        ("message", [FAILED, b"why"], "RequestError('why')"),
+        ("query", [msgpack.packb([b"a"])], "(b'a',)"),
+        ("query", [msgpack.packb([[0, "why", "further item"]])], "[CommandError('why')]"),
+        ("apply", Protocols.APPLY.encode_response(True, 7, msgpack.packb([b"a", b"b"])), "(b'a', b'b')"),
+    ],
+)
+def test_ignores_what_a_later_version_appends_to_a_reply(kind: str, frames: list[bytes], expected: str) -> None:
+    driver = Driver.following()
+    request = {
+        "message": MessageRequest(SECRET, b"custom", []),
+        "query": QueryRequest(SECRET, [b"a"]),
+        "apply": apply_request(SECRET, [None, None], [b"a", b"b"]),
+    }[kind]
+    request.sink = sink = Sink()
+    driver.start(request)
+    driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster")
+    (sent,) = driver.read()
+    driver.reply_frames(sent, *frames, b"further frame")
+    assert repr(sink.result) == expected

@@ -82,7 +82,7 @@ class BatchApplyRequest(BatchUpdateRequest):
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
         count = len(self.request_ids)
         first_index = index - count + 1  # The reply has the index of the batch's last entry.
-        decoded = results.decode(b"".join(rest))
+        decoded = results.decode(rest[0] if rest else b"")
         outcomes = results.to_outcomes(decoded, count, first_index, self.request_ids)
         session.record_commit(self, index, now)
         if len(outcomes) == count:
@@ -122,8 +122,8 @@ class QueryRequest(Request):
         return session.is_zmqraft
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        if len(frames) != 1:
-            raise RemoteProtocolError(f"Query reply: expected 1 frame, not {len(frames)}")
+        if not frames:
+            raise RemoteProtocolError("Query reply: expected a frame, but there is none")
         if frames[0] == results.SKIPPED:
             # The wait grows, or a busy leader could skip the queries forever. It grows only as far as the caller has
             # proved patient, because the leader does not learn of a caller that cancels or dies.

@@ -610,7 +610,7 @@ class MessageRequest(Request):
         super().__init__([b"", message_type, secret, *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        if len(frames) == 2 and frames[0] == FAILED:
+        if len(frames) >= 2 and frames[0] == FAILED:
             session.fail(self, RequestError(frames[1].decode(errors="replace")))
         else:
             session.finish(self, list(frames))

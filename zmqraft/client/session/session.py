@@ -325,7 +325,7 @@ class ClientSession:
         if request is None:
             self.counters.unknown_replies += 1
             return
-        if len(frames) == _REFUSAL_FRAMES and frames[1] in _REFUSALS:
+        if len(frames) >= _REFUSAL_FRAMES and frames[1] in _REFUSALS:
             reason = frames[2].decode(errors="replace")
             if is_probe:
                 self.problem = reason
