@@ -14,10 +14,14 @@ from unittest.mock import MagicMock, patch
 import zmqraft
 from golden import app, files, history, wire
 from golden.wire import Samples
+from support.django_settings import configure_django
 from zmqraft import JobQueue, KeyValue, constants
 from zmqraft.api import SnapshotContext, SnapshotStore
+from zmqraft.backup.download import Head
 from zmqraft.cli import keys as keys_command
 from zmqraft.contrib.connection import stored_key
+from zmqraft.contrib.django import RaftCache, SessionStore
+from zmqraft.contrib.limits import RaftStorage
 from zmqraft.core.raft import Role
 from zmqraft.protocol.keys import AUTHORIZED_NAME, read_authorized_keys
 from zmqraft.protocol.url import NO_KEY, with_key
@@ -33,12 +37,13 @@ from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.store.objects import Method
 from zmqraft.server.engine.peers import admission
 from zmqraft.server.engine.peers.identities import Rejection
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.status import ENTRIES, SECONDS, planned
 from zmqraft.server.runtime import parts
 from zmqraft.server.transport import auth
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX
 from zmqraft.storage.log.checksum_segment import FileState
-from zmqraft.storage.log.snapshots import NEXT_SUFFIX
+from zmqraft.storage.log.snapshots import _RECEIVED_SUFFIX, NEXT_SUFFIX
 from zmqraft.storage.log.stored_snapshots import StoredSnapshots, StoreGuard
 
 DATA = Path(__file__).with_name("data")
@@ -151,8 +156,15 @@ def _small_files(directory: Path) -> Samples:
     settings = parts.peer_settings("a", {"a": files.URL}, directory, secret="s", keys=None, bind=None, pub=None)
     yield "marker of a move", parts.move_marker(settings, {"a": (files.URL, "tcp://10.0.0.2:8047")}).name
     yield "marker of a restore", parts.RESTORING
-    yield "suffixes of unfinished files", [NEXT_SUFFIX, TEMPORARY_SUFFIX]
+    yield "suffixes of unfinished files", [NEXT_SUFFIX, TEMPORARY_SUFFIX, _RECEIVED_SUFFIX]
     yield "snapshot to install", settings.data.compact.install
+    yield "admission record after a restore", AdmissionRecord(restore="waiting", first_lost=7).encode()
+
+    source = MagicMock(credentials={"secret": files.SECRET})
+    config = MagicMock(peers=files.PEERS, cluster_id=None)
+    with patch("os.urandom", lambda size: bytes(range(size))):
+        head = Head.of(source, config, {"hasObjects": False, "diverged": {"b": [1, 2]}})
+    yield "head of a backup with an alarm and the hash of a secret", head.encode()
 
     with patch.object(keys_command, "new_secret_key", lambda: "01" * 32):
         for role in ("reader", "writer", "admin", "peer"):
@@ -183,6 +195,17 @@ def _small_files(directory: Path) -> Samples:
     yield "sizes in a SnapshotStore", {key: len(value) for key, value in sorted(store.items())}
 
 
+def _backends() -> Samples:
+    """Show what the web backends store. After a change, an upgrade would end all sessions, and reset all limits."""
+    configure_django()
+    cache = RaftCache("memory", {"KEY_PREFIX": "my/site"})
+    cache.set_many({"number": 1, "text": "value", SessionStore("01234567").cache_key: {"user": 1}})
+    RaftStorage("zmqraft://memory").incr("limit", 3600)
+    for number, item in enumerate(cache.connection.client.query(KeyValue.items).items()):
+        yield f"item {number}", item
+    cache.connection.close()
+
+
 def record(directory: Path) -> None:
     """Write all files to an empty directory. Needs a process of its own."""
     logging.disable()
@@ -198,6 +221,8 @@ def record(directory: Path) -> None:
             "calls.txt": _calls(cluster),
             "names.txt": _names(),
             "small_files.txt": _small_files(Path(scratch)),
+            "backends.txt": _backends(),
+            "digests.txt": wire.digests(),
             "log_messages.txt": wire.log_messages(),
             "log_responses.txt": wire.log_responses(),
             "object_messages.txt": wire.object_messages(),

@@ -12,8 +12,9 @@ import zmq
 from golden import app
 from golden.files import plain_entries, request_id
 from golden.history import START_SECONDS
+from simulator.disk import SimulatedDisk
 from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
-from zmqraft import KeyValue, errors
+from zmqraft import KeyValue, constants, errors
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols, packing, results
 from zmqraft.replicated import manifests, messages
 from zmqraft.replicated.messages import Position, Response, Status
@@ -22,6 +23,8 @@ from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import routing_id
+from zmqraft.server.host.divergence import DivergenceDetector
+from zmqraft.server.host.results import ResultCache
 from zmqraft.testing import MemoryPeer
 
 Samples = Iterator[tuple[str, object]]
@@ -85,6 +88,7 @@ def log_messages() -> Samples:
     yield "results", results.encode_results([b"value", None, *failures, results.FORGOTTEN])
     yield "results for a digest", results.encode_for_digest([b"value", b"", None, *failures])
     yield "redirect of a query", results.encode_redirect("b")
+    yield "skipped queries", results.SKIPPED
     yield "packed queries", list(results.pack_queries([b"a", b"bc"]))
     yield "packed updates", packing.pack_updates([(request_id(1), b"a"), (request_id(2), b"bc")])
     yield "packed entries", packing.pack(EntryBatch.from_entries(plain_entries()[:3]))
@@ -165,8 +169,7 @@ def object_responses() -> Samples:
             yield "Announce", ask(messages.Announce(peer.id, 0, manifests.encode(peer._node.catalog)))[:2]
 
 
-def log_responses() -> Samples:
-    """Ask peers in virtual time."""
+def _two_of_three_peers() -> VirtualCluster:
     cluster = VirtualCluster(3)
     # The first timeout after a start is longer, so this peer wins the election.
     cluster.start("1")
@@ -174,6 +177,44 @@ def log_responses() -> Samples:
     cluster.start("2")
     assert cluster.leader().id == "1"
     cluster.run(1.0)
+    return cluster
+
+
+def digests() -> Samples:
+    """Let a follower digest several blocks of results, and disagree with its leader about the first entry."""
+    cluster = _two_of_three_peers()
+    disk = SimulatedDisk()
+    directory = cluster.peers["1"].running.settings.data.directory
+    for path in [*reversed(directory.parents), directory]:
+        if disk.kind(str(path)) is None:
+            disk.mkdir(str(path))
+
+    def detector(peer_id: str, values: list[object]) -> DivergenceDetector:
+        cache = ResultCache()
+        cache.add(1, len(values), values)
+        return DivergenceDetector(cluster.peers[peer_id].running, cache, disk)
+
+    def notices(sender: DivergenceDetector) -> list[list[bytes]]:
+        return [action.message[0] for action in sender.tick(cluster.now)]
+
+    def stored() -> dict[str, bytes]:
+        return {name: disk.content(f"{directory}/{name}") for name in disk.listdir(str(directory))}
+
+    yield "DigestNotices", notices(detector("2", [b"value", b"", None, errors.CommandError("why")] * 2500))
+    ((_, message_type, _, *frames),) = notices(detector("2", [b"theirs"]))
+    leader = detector("1", [b"ours"])
+    leader.receive(message_type, frames)
+    (mismatch,) = notices(leader)
+    yield "MismatchNotice", mismatch
+    yield "status of an alarm", leader.status()
+    yield "files of an alarm", stored()
+    assert leader.clear() == ""
+    yield "files of a cleared alarm", stored()
+
+
+def log_responses() -> Samples:
+    """Ask peers in virtual time."""
+    cluster = _two_of_three_peers()
     numbers = iter(range(1000))
 
     def new_id() -> bytes:
@@ -204,6 +245,9 @@ def log_responses() -> Samples:
     cluster.peers["1"].compact(2)
     yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS)
     yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0)
+    yield "snapshot chunk", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True)
+    yield "snapshot chunk for zmq-raft", ask("1", Protocols.REQUEST_ENTRIES, 0, None, 5)
+    yield "denied request", ask("1", FramesProtocol("Call", constants.OBJECT_CALL, "", ""))
     for name, sender in {
         "another peer": routing_id(bytes(8), "3", ""),
         "another cluster": routing_id(bytes(8), "2", "ff" * 8),
