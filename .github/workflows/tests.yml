@@ -24,6 +24,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          # `.ci/weekly` takes the previous release from the history.
+          fetch-depth: 0
       - uses: actions/setup-node@v6
         with:
           node-version: 20
