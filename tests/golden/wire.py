@@ -24,7 +24,9 @@ from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import routing_id
 from zmqraft.server.host.divergence import DivergenceDetector
+from zmqraft.server.host.replay_guard import ReplayGuard
 from zmqraft.server.host.results import ResultCache
+from zmqraft.storage.memory import MemoryLog
 from zmqraft.testing import MemoryPeer
 
 Samples = Iterator[tuple[str, object]]
@@ -210,6 +212,14 @@ def digests() -> Samples:
     yield "files of an alarm", stored()
     assert leader.clear() == ""
     yield "files of a cleared alarm", stored()
+
+    batch = EntryBatch.from_entries(plain_entries())
+    log = MemoryLog()
+    log.append(batch)
+    guard = ReplayGuard(disk, directory, log, "1122334455667788", last_applied=0)
+    guard.check(batch, [errors.CommandError() if entry.index == 3 else None for entry in batch])
+    guard.store()
+    yield "accepted entries", stored()["log.accepted"]
 
 
 def log_responses() -> Samples:
