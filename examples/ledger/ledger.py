@@ -41,6 +41,7 @@ class State(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
 
     Until then, ``omit_defaults`` keeps it out of snapshots and checksums, so old and new releases agree on both.
     From then on, ``forbid_unknown_fields`` stops an old release, which would drop the field's data.
+    The default must be a constant, or a plain, empty list or dict, because msgspec omits no others.
     """
 
     balances: dict[str, int] = {}

@@ -165,3 +165,7 @@ def test_rollback_does_not_drop_a_filled_field(tmp_path: Path) -> None:
     snapshot = SnapshotFile.create(tmp_path / "snap", index=1, term=1, chunks=[encode(NextState(holds=[30]))])
     with closing(snapshot), pytest.raises(ValueError, match="unknown field `holds`"):
         Ledger().restore(snapshot)
+
+
+def test_every_default_is_omitted() -> None:
+    assert encode(State()) == b"{}"

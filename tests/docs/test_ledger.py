@@ -27,7 +27,7 @@ def ledger(tmp_path: Path) -> Path:
 
 
 def test_own_tests_pass(ledger: Path, tmp_path: Path) -> None:
-    assert "7 passed" in run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
+    assert "8 passed" in run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
 
 
 def test_types(ledger: Path) -> None:
