@@ -36,6 +36,9 @@ def clear(address: ClusterAddress) -> int:
     This repairs nothing, so run it after the deploy or the resync has finished, and follow it with 'zmqraft alarm
     check'. Requires the admin role.
 
+    Those entries are no longer compared, even if a member replays them with other code. So once the check has
+    passed, run 'zmqraft snapshot' for each member.
+
     Also clears it on removed members that still run, if the configuration file or --url lists them.
 
     Exits with 1 if a member still has its alarm, as when it is down. Repeat the command once it is back.
@@ -43,6 +46,9 @@ def clear(address: ClusterAddress) -> int:
     cluster = address.probe()
     if not cluster.reachable:
         raise RequestError("no peer responded; see zmqraft doctor")
+    if cluster.leader is None:
+        # Restarted members do not know yet which entries are committed, so their replay would raise the alarm again.
+        raise RequestError("there is no leader, so nothing was cleared; see zmqraft doctor, and repeat this command")
     missed = cluster.members.keys() - {peer.id for peer in cluster.up}
     for member in cluster.zmqraft_peers:
         try:

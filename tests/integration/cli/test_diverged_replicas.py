@@ -88,8 +88,8 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         _check_backup_warns(cluster, tmp_path / "suspect.backup")
 
         cluster.stop("3")
-        incomplete = run(cluster, CLEAR)
-        assert (incomplete.returncode, b"not cleared on 3" in incomplete.stderr) == (1, True)
+        wait_for(lambda: b"not cleared on 3" in run(cluster, CLEAR).stderr, "a clear under a leader")
+        assert run(cluster, CLEAR).returncode == 1
         assert b"was not compared on 3" in run(cluster, CHECK, "--timeout", "2").stderr or has_alarm(cluster)
         cluster.start("3", env={"FORMAT": "+%d"})
         wait_for(lambda: b"have diverged" in run(cluster, CHECK).stdout, "the failed check")
@@ -126,6 +126,8 @@ def test_clear_reaches_a_removed_member(tmp_path: Path) -> None:
         succeed(cluster, CLEAR)
         assert problems(cluster) & {"not a member", "diverged replicas"} == {"not a member"}
         succeed(cluster, CHECK)
+        cluster.stop("2")
+        wait_for(lambda: b"there is no leader" in run(cluster, CLEAR).stderr, "the refusal")
 
 
 def _check_backup_warns(cluster: ProcessCluster, file: Path) -> None:
