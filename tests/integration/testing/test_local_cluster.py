@@ -237,13 +237,22 @@ def test_names_the_first_different_result() -> None:
         diverge()
 
 
-def test_compares_a_replay_with_the_old_code() -> None:
+class Silent(Total):
+    def apply(self, entry: LogEntry) -> bytes:
+        return b""
+
+
+@pytest.mark.parametrize(
+    ("release", "message"),
+    [(Silent, "a returned b'1', but a after a restart returned b''"), (Rejecting, "had accepted entry 2")],
+)
+def test_compares_a_replay_with_the_old_code(release: type[Total], message: str) -> None:
     def deploy() -> None:
         with LocalCluster(Total, 1) as cluster:
             cluster.client().apply(b"1")
-            cluster.restart("a", Rejecting)
+            cluster.restart("a", release)
 
-    with pytest.raises(AssertionError, match="a returned b'1', but a after a restart returned CommandError"):
+    with pytest.raises(AssertionError, match=message):
         deploy()
 
 
