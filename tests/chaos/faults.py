@@ -407,7 +407,9 @@ class FaultInjector:
         self._record(f"{moved} and {stale} swapped addresses, and the record of {stale} is stale")
         self._cluster.begin(moved, stale)
         is_misrouted = False
-        while not is_misrouted and stale in self._cluster.members:
+        # During a resolver outage, peers connect to their cached addresses, and may then never need another lookup.
+        retry_at = time.monotonic() + 10
+        while not is_misrouted and stale in self._cluster.members and time.monotonic() < retry_at:
             self._check_deadline(f"a peer to resolve the stale record and connect to {moved}")
             time.sleep(_CONNECTIONS_S)
             peers = [node for node in misled if node not in CLIENTS and resolver.served[node, stale]]
