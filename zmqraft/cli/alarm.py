@@ -36,8 +36,8 @@ def clear(address: ClusterAddress) -> int:
     This repairs nothing, so run it after the deploy or the resync has finished, and follow it with 'zmqraft alarm
     check'. Requires the admin role.
 
-    Those entries are no longer compared, even if a member replays them with other code. So once the check has
-    passed, run 'zmqraft snapshot' for each member.
+    These members no longer compare those entries, even if they replay them with other code. So once the check has
+    passed, run 'zmqraft snapshot' for each. A member that is added or wiped later still compares them.
 
     Also clears it on removed members that still run, if the configuration file or --url lists them.
 
