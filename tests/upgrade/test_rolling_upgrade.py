@@ -23,7 +23,7 @@ from zmqraft.cli.keys import create_key
 from zmqraft.protocol import Protocols
 
 #: A tag or a commit. The release checklist in CONTRIBUTING.md moves it.
-PREVIOUS_RELEASE = "4fdb1a418b8311ad5cdea564a772b678a6bf0cf6"
+PREVIOUS_RELEASE = "fbae8822270b4d73c54920fdb6f640553d73d586"
 
 #: Without -P, the zmqraft in the working directory would hide that of the release.
 PYTHON = (sys.executable, "-P")
@@ -128,6 +128,9 @@ def test_upgrade_and_rollback(layer: str, old: Release, tmp_path: Path) -> None:
         cluster.connect(NEW)
         cluster.write()
         for source, target in ((old, NEW), (NEW, old)):
+            if layer == "log":
+                # This stores alarm.json on each member, which the other release must not take for an alarm.
+                cluster.administer(source, "alarm", "clear")
             cluster.restart("1", target)
             for peer_id in cluster.ids:
                 cluster.administer(source, "snapshot", peer_id)
