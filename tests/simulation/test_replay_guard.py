@@ -14,7 +14,7 @@ from simulator.cluster import SimulatedCluster
 from simulator.disk import SimulatedDisk
 from zmqraft.api import StateMachineBase
 from zmqraft.errors import CommandError, PeerFailedError
-from zmqraft.protocol import LogEntry, new_request_id
+from zmqraft.protocol import EntryBatch, LogEntry, new_request_id
 from zmqraft.server.host.replay_guard import ReplayGuard
 
 OLD = {b"bid"}.__contains__
@@ -37,6 +37,26 @@ class Auction(StateMachineBase):
         return b" ".join(self._history)
 
 
+class StoredAuction(Auction):
+    """Commits each update to ``rows``, which outlives it. It crashes on a refund if it lacks the cancellation."""
+
+    def __init__(self, accepts: Callable[[bytes], bool], rows: dict[int, bytes]) -> None:
+        super().__init__(accepts, b"ok")
+        self._rows = rows
+        self._history = [*rows.values()]
+
+    @property
+    def last_applied(self) -> int:
+        return max(self._rows, default=0)
+
+    def apply(self, entry: LogEntry) -> bytes:
+        if entry.data == b"refund" and b"cancel" not in self._history:
+            raise KeyError("cancel")
+        result = super().apply(entry)
+        self._rows[entry.index] = entry.data
+        return result
+
+
 class Service(SimulatedCluster):
     def __init__(self, size: int = 3) -> None:
         super().__init__(size)
@@ -44,7 +64,10 @@ class Service(SimulatedCluster):
         self.deploy(NEW)
 
     def deploy(self, accepts: Callable[[bytes], bool], *ids: str, result: bytes = b"ok") -> None:
-        self.make_machine = lambda peer: Auction(accepts, result)
+        self.restart_with(lambda: Auction(accepts, result), *ids)
+
+    def restart_with(self, make_machine: Callable[[], StateMachineBase], *ids: str) -> None:
+        self.make_machine = lambda peer: make_machine()
         for peer_id in ids or self.ids:
             self.kill(peer_id)
         self.start(*ids)
@@ -101,6 +124,19 @@ def test_rolling_rollback_stops_only_the_first_peer() -> None:
     assert service.answers() == dict.fromkeys("12", b"cancel bid")
 
 
+def test_state_on_disk_stores_nothing_after_a_refused_entry() -> None:
+    """Otherwise, a crash later in the batch would hide the rejection, and the next start would resume after it."""
+    rows: dict[int, bytes] = {}
+    service = Service(1)
+    service.restart_with(lambda: StoredAuction(bool, rows))
+    service.update(b"bid", b"cancel", b"bid", b"refund")
+    rows.clear()  # The old release rebuilds its database.
+    service.restart_with(lambda: StoredAuction(OLD, rows))
+    assert service.answers() == {}
+    service.restart_with(lambda: StoredAuction(bool, rows))
+    assert service.answers() == {"1": b"bid cancel bid refund"}
+
+
 def test_deadline_that_reads_the_clock_is_refused() -> None:
     service = Service(1)
     service.deploy(lambda _: service.now < 5)
@@ -117,6 +153,19 @@ def test_junk_and_new_results_are_harmless(result: bytes) -> None:
     service.update(b"junk", b"bid", b"junk")
     service.deploy(OLD, result=result)
     assert service.answers() == dict.fromkeys("123", b"bid")
+
+
+def test_rejection_that_apply_entries_turns_into_a_result_is_harmless() -> None:
+    class Lenient(Auction):
+        def apply_entries(self, entries: EntryBatch, term: int) -> list[Any]:
+            results = super().apply_entries(entries, term) or []
+            return [b"no" if isinstance(each, CommandError) else each for each in results]
+
+    service = Service(1)
+    service.restart_with(lambda: Lenient(NEW, b"ok"))
+    service.update(b"junk", b"bid")
+    service.restart_with(lambda: Lenient(NEW, b"ok"))
+    assert service.answers() == {"1": b"bid"}
 
 
 def test_replay_cures_a_peer_that_was_upgraded_too_late() -> None:
@@ -209,6 +258,18 @@ def test_full_disk_only_delays_the_record(data: Data, caplog: pytest.LogCaptureF
     assert data.refuses(5000)
 
 
+def test_file_that_is_deleted_during_a_start_stays_deleted(data: Data) -> None:
+    """A supervisor keeps restarting a refused peer, so the operator often deletes the file during its ``restore``."""
+    with pytest.raises(PeerFailedError):
+        data.apply(1, 9, rejected={2, 5})
+    data.restart()
+    data.disk.unlink("/data/log.accepted")
+    data.guard.store()
+    data.apply(1, 9, rejected={2, 5})
+    assert not data.refuses(5)
+    assert data.refuses(6)
+
+
 def test_refused_replay_adds_no_accepted_entries(data: Data) -> None:
     data.apply(1, 4)
     with pytest.raises(PeerFailedError):
@@ -219,7 +280,7 @@ def test_refused_replay_adds_no_accepted_entries(data: Data) -> None:
 def test_state_on_disk_cannot_resume_after_a_refused_entry(data: Data) -> None:
     with pytest.raises(PeerFailedError):
         data.apply(1, 9, rejected={2, 5})
-    with pytest.raises(PeerFailedError, match="entry 5, but the state machine has stored a replay"):
+    with pytest.raises(PeerFailedError, match="entry 5, but the state machine may have stored a replay"):
         data.restart(last_applied=9)
     data.restart()
     data.apply(1, 6, rejected={2})

@@ -12,6 +12,8 @@ from zmqraft.protocol import EntryBatch, LogEntry
 
 #: The address of a reply: the client's routing id, and the message id.
 Route = tuple[bytes, bytes]
+#: Gets the index and the error of a rejected entry. It may raise, so that no further entry is applied.
+OnRejection = Callable[[int, CommandError], None]
 
 
 class PeerHandle(Protocol):
@@ -120,19 +122,7 @@ class StateMachineBase:
         Returns:
             One result or error per entry, in order, or None if all results are None.
         """
-        results: list[bytes | CommandError | None] = []
-        for entry in entries:
-            if not entry.is_state:
-                results.append(None)
-                continue
-            try:
-                results.append(self.apply(entry))
-            except CommandError as error:
-                results.append(error)
-            except Exception as error:
-                error.add_note(f"while applying entry {entry.index}")
-                raise
-        return results
+        return apply_each(self, entries)
 
     def query(self, data: bytes) -> bytes | None:
         """Answer a query of this peer's process, or on the leader, of a client. It must not change the state.
@@ -244,6 +234,27 @@ class StateMachineBase:
 
     def close(self) -> None:
         """Release resources after the peer has stopped."""
+
+
+def apply_each(
+    machine: StateMachineBase, entries: EntryBatch, on_rejection: OnRejection | None = None
+) -> list[bytes | CommandError | None]:
+    """Call `StateMachineBase.apply` for each update, and return one result or error per entry."""
+    results: list[bytes | CommandError | None] = []
+    for entry in entries:
+        if not entry.is_state:
+            results.append(None)
+            continue
+        try:
+            results.append(machine.apply(entry))
+        except CommandError as error:
+            if on_rejection is not None:
+                on_rejection(entry.index, error)
+            results.append(error)
+        except Exception as error:
+            error.add_note(f"while applying entry {entry.index}")
+            raise
+    return results
 
 
 def runs_in_peer_thread(machine: StateMachineBase) -> bool:

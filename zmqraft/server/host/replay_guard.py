@@ -59,7 +59,7 @@ class _Block:
 class ReplayGuard:
     """Records which entries after the snapshot a peer has accepted, and checks its replay against that.
 
-    The thread that applies entries calls `check`, and the peer's thread calls `store`.
+    The thread that applies entries calls `check` and `check_rejection`, and the peer's thread calls `store`.
 
     Args:
         fs: The file system.
@@ -87,12 +87,14 @@ class ReplayGuard:
         # The last index and the new bits of each batch, by block, until `store` takes them.
         self._applied: deque[tuple[int, int]] = deque()
         self._replay_end = max((block.last_index for block in self._blocks.values()), default=0)
-        self._is_replaying = last_applied < self._replay_end
+        #: Whether the state machine has yet to apply an entry that the file describes.
+        self.is_replaying = last_applied < self._replay_end
         for number, block in self._blocks.items():
             if 0 < block.refused_index <= last_applied:
                 raise self._refusal(
-                    f"entry {block.refused_index}, but the state machine has stored a replay that rejected it",
-                    "move the state machine's files away, and start the code that accepts it",
+                    f"entry {block.refused_index}, but the state machine may have stored a replay that rejected it",
+                    "start the code that accepts it. First move the state machine's files away, or, if that replay "
+                    f"has not written to them, delete {self._path}",
                 )
             if block.refused_index:
                 block.refused_index = 0
@@ -109,13 +111,18 @@ class ReplayGuard:
             if values and has_errors:
                 for index in range(start, stop):
                     if isinstance(error := values[index - batch.first_index], CommandError):
-                        self._check_rejection(index, error)
+                        self.check_rejection(index, error)
                         accepted -= 1 << (index - base)
             self._applied.append((stop - 1, accepted))
             start = stop
-        self._is_replaying = batch.last_index < self._replay_end
+        self.is_replaying = batch.last_index < self._replay_end
 
-    def _check_rejection(self, index: int, error: CommandError) -> None:
+    def check_rejection(self, index: int, error: CommandError) -> None:
+        """Raise PeerFailedError if a rejected entry had been accepted.
+
+        `check` does that too, but only after the batch. A state machine on disk may store the next entry before that,
+        and then crash, so that it resumes past the rejection.
+        """
         number, bit = divmod(index, _BLOCK_LENGTH)
         block = self._blocks.get(number)
         if block is None or not block.accepted & (1 << bit):
@@ -136,7 +143,7 @@ class ReplayGuard:
     def _refusal(self, problem: str, remedy: str) -> PeerFailedError:
         return PeerFailedError(
             f"this peer had accepted {problem}. To keep that update, {remedy}. To give up all such updates, delete "
-            f"{self._path}; that is right if the other members have replayed the entry with this code"
+            f"{self._path} and keep this code; that is right if the other members have replayed the entry with it"
         )
 
     def store(self, now: float = math.inf) -> None:
@@ -145,7 +152,7 @@ class ReplayGuard:
             return
         self._store_at = now + _STORE_INTERVAL
         # A replay that may still be refused adds nothing. Otherwise, the right code could then be refused too.
-        while self._applied and not self._is_replaying:
+        while self._applied and not self.is_replaying:
             self._add(*self._applied.popleft())
         try:
             for number in self._dirty.copy():
@@ -177,6 +184,8 @@ class ReplayGuard:
         term = self._log.term_at(block.last_index) or 0
         data = _BLOCK.pack(block.last_index, term, block.refused_index, block.accepted.to_bytes(_BITMAP_SIZE, "little"))
         is_new = self._fs.kind(self._path) is None
+        if is_new and self.is_replaying:
+            return  # The operator has deleted the file since the start. `check_rejection` must still find it missing.
         with self._fs.open_scoped(self._path, write=True, truncate=is_new) as handle:
             self._fs.pwrite(handle, data + self._checksum(data), block.slot * _SLOT_SIZE)
         if not block.refused_index:  # The other thread may have set it during the write.
