@@ -37,7 +37,8 @@ def clear(address: ClusterAddress) -> int:
     check'. Requires the admin role.
 
     These members no longer compare those entries, even if they replay them with other code. So once the check has
-    passed, run 'zmqraft snapshot' for each. A member that is added or wiped later still compares them.
+    passed, run 'zmqraft snapshot' for each. Until then, a member that is added or wiped replays those entries, and
+    can raise the alarm again.
 
     Also clears it on removed members that still run, if the configuration file or --url lists them.
 
@@ -63,6 +64,7 @@ def clear(address: ClusterAddress) -> int:
         notice(f"the alarm was not cleared on {names(sorted(missed))}; see zmqraft doctor, and repeat this command")
         return 1
     notice(f"cleared the alarm on all members. To compare their states, run: zmqraft alarm check {cluster.option} DATA")
+    notice(f"once that has passed, run for each member: zmqraft snapshot {cluster.option} MEMBER_ID")
     return 0
 
 
