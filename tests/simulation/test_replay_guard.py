@@ -155,11 +155,19 @@ def test_junk_and_new_results_are_harmless(result: bytes) -> None:
     assert service.answers() == dict.fromkeys("123", b"bid")
 
 
-def test_rejection_that_apply_entries_turns_into_a_result_is_harmless() -> None:
+@pytest.mark.parametrize("is_wrapped_at_start", [False, True])
+def test_rejection_that_apply_entries_turns_into_a_result_is_harmless(is_wrapped_at_start: bool) -> None:
     class Lenient(Auction):
-        def apply_entries(self, entries: EntryBatch, term: int) -> list[Any]:
+        def apply_leniently(self, entries: EntryBatch, term: int) -> list[Any]:
             results = super().apply_entries(entries, term) or []
             return [b"no" if isinstance(each, CommandError) else each for each in results]
+
+        if not is_wrapped_at_start:
+            apply_entries = apply_leniently
+
+        def start(self, peer: object) -> None:
+            if is_wrapped_at_start:
+                vars(self)["apply_entries"] = self.apply_leniently
 
     service = Service(1)
     service.restart_with(lambda: Lenient(NEW, b"ok"))
