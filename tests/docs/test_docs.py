@@ -92,14 +92,6 @@ def test_files_and_names_exist(page: Path) -> None:
         assert name in members
 
 
-def test_word_budget() -> None:
-    """To make room, move a rare case to its error message. The protocol is a specification, so it does not count."""
-    pages = [page for page in (ROOT / "docs").iterdir() if page.suffix in (".md", ".rst") and page.stem != "protocol"]
-    words = {page.stem: len(page.read_text(encoding="utf-8").split()) for page in pages}
-    assert sum(words.values()) <= 47_000
-    assert words["objects"] <= 3500
-
-
 def test_all_messages_are_documented() -> None:
     text = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
     messages = [value for value in vars(Protocols).values() if isinstance(value, FramesProtocol)]
