@@ -46,6 +46,8 @@ _HANDLER_WAIT_S = 3.0
 #: Maximum duration of one blocking wait, in seconds. If a POSIX signal arrives just before a thread blocks, Python runs
 #: its handler only once the thread wakes up.
 SIGNAL_CHECK_INTERVAL_S = 0.5
+#: The longest time for which one thread may hold the GIL while a peer's thread waits, in seconds.
+_SWITCH_INTERVAL_S = 0.001
 
 _T = TypeVar("_T")
 
@@ -145,6 +147,12 @@ def abandoned_call_error(message: str, request_id: bytes | None) -> RuntimeError
     error = RuntimeError(message)
     vars(error)["request_id"] = request_id
     return error
+
+
+def lower_switch_interval() -> None:
+    """Shorten the GIL's switch interval, so that busy application threads do not delay heartbeats and replies."""
+    if sys.getswitchinterval() > _SWITCH_INTERVAL_S:
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
 
 
 def check_native_threads() -> None:

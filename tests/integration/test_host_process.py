@@ -1,0 +1,54 @@
+"""An embedded peer works in a process whose application keeps the GIL or the default executor busy."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zmqraft.asyncio
+from support.variants import Words
+from zmqraft import KeyValue, Peer, ZmqRaft
+
+
+@pytest.fixture
+def restore_switch_interval() -> Iterator[None]:
+    interval = sys.getswitchinterval()
+    yield
+    sys.setswitchinterval(interval)
+
+
+@pytest.mark.usefixtures("restore_switch_interval")
+@pytest.mark.parametrize("layer", ["log", "objects"])
+@pytest.mark.parametrize(("before", "after"), [(0.005, 0.001), (0.0005, 0.0005)])
+def test_peer_only_lowers_switch_interval(tmp_path: Path, layer: str, before: float, after: float) -> None:
+    sys.setswitchinterval(before)
+    peer = ZmqRaft.local(Words(), tmp_path) if layer == "log" else Peer.local(KeyValue(), tmp_path)
+    with peer:
+        assert sys.getswitchinterval() == pytest.approx(after)
+
+
+def test_objects_need_no_default_executor(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        await asyncio.get_running_loop().shutdown_default_executor()
+        async with zmqraft.asyncio.Peer.local(kv := KeyValue(), tmp_path) as peer:
+            assert await peer.apply(kv.incr, "visits") == 1
+
+    asyncio.run(scenario())
+
+
+def test_log_needs_no_default_executor_in_any_event_loop(tmp_path: Path) -> None:
+    peer = zmqraft.asyncio.ZmqRaft.local(Words(), tmp_path)
+    with asyncio.Runner() as own, asyncio.Runner() as other:
+        for runner in (own, other):
+            runner.run(runner.get_loop().shutdown_default_executor())
+        own.run(peer.start())
+        try:
+            assert own.run(peer.apply(b"tea")) == b"1"
+            assert other.run(peer.apply(b"tea")) == b"2"
+            assert other.run(peer.query(b"tea")) == b"2"
+        finally:
+            own.run(peer.close())
