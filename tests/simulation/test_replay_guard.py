@@ -87,6 +87,16 @@ class Service(SimulatedCluster):
         return {peer.id: str(peer.failure) for peer in self.peers.values() if peer.failure}
 
 
+def test_refusal_names_restore_before_it_offers_to_give_up_updates() -> None:
+    """The guard cannot tell a rollback from a snapshot that has lost a part of the state."""
+    service = Service(1)
+    service.update(b"cancel")
+    service.deploy(OLD)
+    assert service.answers() == {}
+    refusal = service.refusals()["1"]
+    assert refusal.index("restore()") < refusal.index("To give up")
+
+
 def test_rollback_of_all_peers_is_refused_until_rolled_forward() -> None:
     service = Service()
     service.update(b"bid", b"cancel")

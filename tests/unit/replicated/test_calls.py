@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial, update_wrapper, wraps
 from typing import Any
 
 import pytest
@@ -57,6 +57,31 @@ def test_decorated_commands_keep_their_names() -> None:
     peer = InlinePeer(account := Account())
     assert (peer.apply(account.deposit, 100), peer.apply(account.withdraw, 100)) == (100, -100)
     assert peer.client().apply(Account.deposit, 100) == 100
+
+
+def bare_wrapper(method: Any) -> Any:
+    return lambda *args: method(*args)
+
+
+@pytest.mark.parametrize("mark", [command, query])
+@pytest.mark.parametrize(
+    "traced",
+    [
+        bare_wrapper,
+        lambda method: wraps(method)(bare_wrapper(method)),
+        lambda method: bare_wrapper(bare_wrapper(method)),
+        lambda method: update_wrapper(partial(bare_wrapper(method)), method),
+        lambda method: method.__name__ and method.__qualname__ and bare_wrapper(method),
+    ],
+    ids=["closure", "wraps", "stacked", "object", "reads the name"],
+)
+def test_decorator_above_command_or_query_is_reported(mark: Any, traced: Any) -> None:
+    with pytest.raises(TypeError, match=rf"Account\.deposit has a decorator above @{mark.__name__}"):
+
+        class Account(Replicated):
+            @traced
+            @mark
+            def deposit(self) -> None: ...
 
 
 def new_peer(*arguments: Any, **options: Any) -> Peer:

@@ -187,7 +187,7 @@ def test_cannot_open_log_of_running_peer(tmp_path: Path) -> None:
 def test_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "new" / "data"
     lock = lock_directory(path)
-    with pytest.raises(ConfigurationError, match=rf"data directory {path} is in use by another process"):
+    with pytest.raises(ConfigurationError, match=rf"data directory {path} is in use by .* a peer in this process"):
         lock_directory(path)
     lock.close()
     lock.close()

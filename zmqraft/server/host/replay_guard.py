@@ -137,7 +137,8 @@ class ReplayGuard:
         self._dirty.add(number)
         raise self._refusal(
             f"entry {index} before its restart, but the state machine now rejects it: {error!r:.500}",
-            "start the code that accepts it: undo the rollback, or make apply() deterministic",
+            "start the code that accepts it: undo the rollback, make apply() deterministic, or make restore() rebuild "
+            "exactly the state that snapshot() saw (for example, JSON turns integer keys into strings)",
         )
 
     def _refusal(self, problem: str, remedy: str) -> PeerFailedError:

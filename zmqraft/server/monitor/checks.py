@@ -128,6 +128,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         diverged_replicas,
         _stalled,
         _missing_state_machines,
+        _state_machine_errors,
         object_checks.replicas,
         object_checks.migrations,
         object_checks.commands,
@@ -422,6 +423,17 @@ def _missing_state_machines(cluster: Cluster) -> Iterator[Finding]:
             "without one refuses apply() and query() from clients.",
             f"Restart {names(missing)} with the state machine: zmqraft run --state-machine MODULE:FACTORY",
         )
+
+
+def _state_machine_errors(cluster: Cluster) -> Iterator[Finding]:
+    for peer in cluster.zmqraft_peers:
+        if error := peer.status.get("stateMachineError"):
+            yield Finding(
+                "state machine error",
+                (peer.id,),
+                f"The state machine of {peer.id} cannot report its status{cluster.quote(error)}.",
+                f"Correct the state machine's status() method. If it has raised, the log of {peer.id} has a traceback.",
+            )
 
 
 def _stalled(cluster: Cluster) -> Iterator[Finding]:

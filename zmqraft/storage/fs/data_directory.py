@@ -56,7 +56,7 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         A context manager. The lock is released when it exits or is closed, or when the process ends.
 
     Raises:
-        ConfigurationError: Another process holds the lock, or the directory cannot be created or opened.
+        ConfigurationError: Another process or peer holds the lock, or the directory cannot be created or opened.
     """
     path = str(PurePath(path))
     cleanup = contextlib.ExitStack()
@@ -66,7 +66,8 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         cleanup.callback(fs.close, handle)
     except BlockingIOError as error:
         raise ConfigurationError(
-            f"the data directory {path} is in use by another process; stop that one first"
+            f"the data directory {path} is in use by another process, or by a peer in this process (as after rerunning "
+            "a notebook cell); stop that process, or close() that peer"
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
