@@ -107,27 +107,28 @@ def test_deadlines() -> None:
     (block,) = [block for block in blocks("log-layer") if "def tick" in block]
     clock = SimpleNamespace(time=lambda: 0.0)
 
-    class Auction(run(block, time=clock)["Auction"]):
-        is_open = True
-        ends_at = 10.0
-        entry_count = 0
+    class Auctions(run(block, time=clock)["Auctions"]):
+        def __init__(self) -> None:
+            super().__init__()
+            self.ends_at = dict.fromkeys(range(1000), 10.0) | {1000: 20.0}
+            self.entry_count = 0
 
         def apply(self, entry: zmqraft.LogEntry) -> None:
             self.entry_count += 1
             self.apply_close(float(entry.data.removeprefix(b"close")))
 
         def query(self, data: bytes) -> bytes:
-            return b"open" if self.is_open else b"closed by entry %d" % self.entry_count
+            return b"%d open after entry %d" % (len(self.ends_at), self.entry_count)
 
-    with LocalCluster(Auction) as cluster:
+    with LocalCluster(Auctions) as cluster:
         client = cluster.client()
         client.apply(b"close 9")
         first_id = cluster.leader().id
         cluster.crash(first_id)
-        assert client.query(b"") == b"open"
+        assert client.query(b"") == b"1001 open after entry 1"
         clock.time = lambda: 10.0
-        wait_for(lambda: not cluster.leader().state_machine.is_open, "the deadline")
-        assert cluster.restart(first_id).query(b"") == b"closed by entry 2"
+        wait_for(lambda: len(cluster.leader().state_machine.ends_at) == 1, "the deadline")
+        assert cluster.restart(first_id).query(b"") == b"1 open after entry 2"
 
 
 def test_own_lifespan_is_the_one_that_ends_a_failed_process() -> None:
