@@ -216,7 +216,7 @@ def digests() -> Samples:
     batch = EntryBatch.from_entries(plain_entries())
     log = MemoryLog()
     log.append(batch)
-    guard = ReplayGuard(disk, directory, log, "1122334455667788", last_applied=0)
+    guard = ReplayGuard(disk, directory, log, "1122334455667788")
     guard.check(batch, [errors.CommandError() if entry.index == 3 else None for entry in batch])
     guard.store()
     yield "accepted entries", stored()["log.accepted"]

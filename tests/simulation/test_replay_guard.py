@@ -213,7 +213,8 @@ class Data:
         return self.term if index >= self.snapshot.index else None
 
     def restart(self: Any, last_applied: int = 0) -> None:
-        self.guard = ReplayGuard(self.disk, PurePath("/data"), self, self.incarnation, last_applied)
+        self.guard = ReplayGuard(self.disk, PurePath("/data"), self, self.incarnation)
+        self.guard.resume_after(last_applied)
 
     def apply(self, first: int, last: int, rejected: Any = ()) -> None:
         values = [CommandError() if index in rejected else None for index in range(first, last + 1)]

@@ -475,7 +475,7 @@ def test_rejects_state_machine_ahead_of_log(settings: Settings) -> None:
             return 7
 
     with pytest.raises(ConfigurationError, match="applied entries up to 7, but the log ends at 0"):
-        build_peer(settings, state_machine=lambda _: Ahead())
+        build_peer(settings, state_machine=lambda _: Ahead()).start()
     # The data directory is unlocked again.
     build_peer(settings).close()
 

@@ -182,6 +182,8 @@ class ClientSession:
         self.local_urls: dict[str, str] = {}
         #: The members of each foreign cluster about which a warning has been logged.
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
+        #: If the owner clears this before the first request, all requests wait for `allow_connecting`.
+        self.may_connect = True
         self.closed = False
         self._close_error: Exception = ClosedError("the client is closed")
         #: Why the peer does not respond, if known. Included in timeout errors.
@@ -261,8 +263,13 @@ class ClientSession:
         request.on_start(self)
         if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
-        elif self._phase is _LinkPhase.IDLE:
+        elif self._phase is _LinkPhase.IDLE and self.may_connect:
             self._search(now)
+
+    def allow_connecting(self, now: float) -> None:
+        """Search for the leader, if requests are waiting for that."""
+        self.may_connect = True
+        self.tick(now)
 
     def cancel(self, request: Request) -> bool:
         """Cancel a request without calling its sink. Return False if it has already finished.
@@ -634,6 +641,8 @@ class ClientSession:
     @property
     def _needs_leader(self) -> bool:
         """Whether there is anything to send to a leader: a request, or heartbeats."""
+        if not self.may_connect:
+            return False
         sends_heartbeats = self._has_heartbeats and not self.closed
         return bool(self._requests) or sends_heartbeats
 

@@ -63,8 +63,8 @@ from zmqraft.server.engine.peers.polling import Poller
 from zmqraft.server.engine.peers.snapshot_transfer import IncomingSnapshot
 from zmqraft.server.engine.promotion import Promotion
 from zmqraft.server.engine.queues import CommandQueue, ReadQueue
-from zmqraft.server.engine.restore import RESTORE_REFUSALS, explain_wait
-from zmqraft.server.engine.startup import open_raft
+from zmqraft.server.engine.restore import RESTORE_REFUSALS, check_first_start, explain_wait
+from zmqraft.server.engine.startup import check_last_applied, open_raft
 from zmqraft.server.engine.status import Counters, log_status, raft_status, shared_settings
 
 logger = get_logger(__name__)
@@ -252,6 +252,20 @@ class Engine:
         # The cluster id with which the current links were opened. It is part of their routing ids; see `Identities`.
         self._link_cluster_id = identities.cluster_id
         self._update_links(now)
+
+    def resume_after(self, last_applied: int) -> None:
+        """Skip the entries that the state machine has stored. Call this before the first iteration.
+
+        Raises:
+            ConfigurationError: The state machine has applied entries that this log does not have.
+        """
+        check_first_start(self._persistence, last_applied)
+        self.admission.forget_lost_entries()
+        check_last_applied(self.log, last_applied)
+        if last_applied > self.last_applied:
+            self.raft.commit_index = last_applied
+            self.clients.last_applied = last_applied
+            self.submitted_index = last_applied
 
     # --- state ------------------------------------------------------------------------------------------------------
 

@@ -36,13 +36,7 @@ def open_raft(
         ConfigurationError: The state machine is ahead of the log.
         CorruptionError: The log contains an invalid configuration, or the state file has lost its last records.
     """
-    if last_applied > log.last_index:
-        raise ConfigurationError(
-            f"the state machine has applied entries up to {last_applied}, but the log ends at {log.last_index}; "
-            "use the state machine's data that belongs to this log. If you have emptied or restored the data "
-            "directory on purpose, move the state machine's files away too, and the peer rebuilds them. Otherwise, "
-            "check that the log's disk is mounted"
-        )
+    check_last_applied(log, last_applied)
     current_term = persistence.current_term
     voted_for = persistence.voted_for
     if current_term < log.last_term:
@@ -77,6 +71,17 @@ def open_raft(
         is_configuration_known=_is_configuration_known(log),
         is_admitted=is_admitted,
     )
+
+
+def check_last_applied(log: LogBase, last_applied: int) -> None:
+    """Raise ConfigurationError if the state machine is ahead of the log."""
+    if last_applied > log.last_index:
+        raise ConfigurationError(
+            f"the state machine has applied entries up to {last_applied}, but the log ends at {log.last_index}; "
+            "use the state machine's data that belongs to this log. If you have emptied or restored the data "
+            "directory on purpose, move the state machine's files away too, and the peer rebuilds them. Otherwise, "
+            "check that the log's disk is mounted"
+        )
 
 
 def _is_configuration_known(log: LogBase) -> bool:

@@ -66,13 +66,9 @@ class ReplayGuard:
         directory: The data directory.
         log: The open log.
         incarnation: `AdmissionRecord.incarnation`, which invalidates a file that has outlived the peer's other data.
-        last_applied: The index from which the state machine resumes.
-
-    Raises:
-        PeerFailedError: The state machine has stored the outcome of a refused replay.
     """
 
-    def __init__(self, fs: FileSystem, directory: PurePath, log: LogBase, incarnation: str, last_applied: int) -> None:
+    def __init__(self, fs: FileSystem, directory: PurePath, log: LogBase, incarnation: str) -> None:
         self._fs = fs
         self._path = f"{directory}/log.accepted"
         self._log = log
@@ -88,14 +84,23 @@ class ReplayGuard:
         self._applied: deque[tuple[int, int]] = deque()
         self._replay_end = max((block.last_index for block in self._blocks.values()), default=0)
         #: Whether the state machine has yet to apply an entry that the file describes.
+        self.is_replaying = False
+
+    def resume_after(self, last_applied: int) -> None:
+        """Begin the replay after the index that the state machine has stored.
+
+        Raises:
+            PeerFailedError: The state machine has stored the outcome of a refused replay.
+        """
         self.is_replaying = last_applied < self._replay_end
-        for number, block in self._blocks.items():
+        for block in self._blocks.values():
             if 0 < block.refused_index <= last_applied:
                 raise self._refusal(
                     f"entry {block.refused_index}, but the state machine may have stored a replay that rejected it",
                     "start the code that accepts it. First move the state machine's files away, or, if that replay "
                     f"has not written to them, delete {self._path}",
                 )
+        for number, block in self._blocks.items():
             if block.refused_index:
                 block.refused_index = 0
                 self._dirty.add(number)

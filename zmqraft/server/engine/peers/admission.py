@@ -148,6 +148,10 @@ class Admission:
             self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
         return self._record
 
+    def forget_lost_entries(self) -> None:
+        """Clear `AdmissionRecord.first_lost`, once the state machine is known not to have applied those entries."""
+        self._record = replace(self._record, first_lost=None)
+
     @property
     def urls(self) -> dict[str, str]:
         """The peers to poll, by id: the listed peers, the spares, and the members that peers with data report."""
