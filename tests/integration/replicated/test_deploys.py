@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from dataclasses import make_dataclass
 from functools import partial
@@ -21,6 +22,7 @@ from zmqraft import (
     ConfigurationError,
     HistoryLostError,
     KeyValue,
+    ObjectLimits,
     Peer,
     Replicated,
     RequestTimeoutError,
@@ -31,6 +33,7 @@ from zmqraft import (
 )
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.server.monitor.source import source_of
 from zmqraft.server.runtime.parts import open_log, open_persistence
 
 
@@ -103,6 +106,50 @@ def test_start_waits_for_the_fix_of_a_failed_upgrade(tmp_path: Path) -> None:
         )
         with Peer.local({"Counter": counter}, tmp_path), read:
             assert counter.total == 0
+
+
+@pytest.mark.parametrize("too_low", [{"upgrade_size": 10_000}, {"upgrade_timeout": 0.1}], ids=["size", "timeout"])
+def test_raised_limit_of_a_failed_upgrade_rolls_out(cluster: EmbeddedCluster, too_low: dict[str, Any]) -> None:
+    """A StatefulSet restarts the next peer only once the previous peer is ready, and the leader may come last."""
+    is_slow = threading.Event()
+    if "upgrade_timeout" in too_low:
+        is_slow.set()
+
+    class Large(Upgraded):
+        def __init__(self) -> None:
+            super().__init__()
+            self.text = ""
+
+        def upgrade(self, old_version: int) -> None:
+            self.text = "x" * 20_000
+            while is_slow.is_set():
+                time.sleep(0.01)
+
+    def reports_failure(peer: Any) -> bool:
+        return "upgrade of Counter has failed" in str(source_of(peer).readiness_error())
+
+    def raise_limit(peer_id: str) -> None:
+        deploy(cluster, Large, peer_id)
+        health = source_of(cluster.peers[peer_id])
+        wait_for(lambda: health.readiness_error() is None, f"{peer_id} to be ready")
+
+    deploy(cluster, Old)
+    wait_for(lambda: all(cluster.raft(each).is_admitted for each in "abc"), "admission")
+    observed = Large()
+    observer = cluster.observer({"Counter": observed})
+    cluster.start(lambda: {"Counter": Large()}, limits=ObjectLimits(**too_low))
+    cluster.elect("a")
+    wait_for(lambda: all(map(reports_failure, [observer, *cluster.peers.values()])), "the failure")
+    with pytest.raises(SchemaError, match="upgrade failed"):
+        observer.apply(observed.add)
+
+    raise_limit("c")
+    raise_limit("b")
+    assert reports_failure(cluster.peers["a"])
+    is_slow.clear()
+    raise_limit("a")
+    assert cluster.peers["a"].apply(cluster.objects["a"]["Counter"].add) == 1
+    wait_for(lambda: source_of(observer).readiness_error() is None, "the observer to be ready")
 
 
 def test_leader_without_method_hands_over(cluster: EmbeddedCluster) -> None:

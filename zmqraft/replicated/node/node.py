@@ -202,12 +202,12 @@ class Node:
 
     @property
     def failed_upgrades(self) -> list[str]:
-        """The objects whose upgrade has failed with the code of this process. Failures of other code are ignored."""
+        """The objects whose upgrade has failed with the code and limits of this process, and not with others."""
         spaces = self.replica.state.store.spaces
         failed = []
         for name, definition in self.catalog.definitions.items():
             failure = (read_schema(spaces, name) or NO_SCHEMA).failure
-            if failure and (failure.version, failure.digest) == (definition.version, definition.digest):
+            if failure and failure.applies_to(definition.version, definition.digest):
                 failed.append(definition.name)
         return failed
 
