@@ -112,6 +112,8 @@ def test_hints_stop_nothing(config: Path, tmp_path: Path, source: str, hint: str
     result = run_command("check", f"{tmp_path.name}:Office", "--app-dir", tmp_path, "-c", config, "--strict")
     verdict, *hints = result.stdout.decode().splitlines()
     assert (result.returncode, verdict[:3]) == (0, "ok:")
+    if "version = 2" in source:
+        assert re.match(r"hint: the upgrade took \d+\.\d s .* pauses all writes", hints.pop())
     assert [line[: len(hint or "")] for line in hints] == ([hint] if hint else [])
 
 
