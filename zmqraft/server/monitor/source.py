@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.config.settings import Settings
-from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
+from zmqraft.errors import ClosedError, RequestTimeoutError, ZmqRaftError
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.host.local_updates import PrivateContext
 from zmqraft.server.monitor.probe import Cluster, probe_cluster
@@ -41,7 +41,7 @@ class RunningPeer(Protocol):
     def error(self) -> BaseException | None: ...
     def status(self, *, timeout: float | None) -> dict[str, Any]: ...
     def _submit_status(self) -> Future[dict[str, Any]]: ...
-    def _submit_read_index(self, timeout: float | None) -> Future[int]: ...
+    def _wait_caught_up(self, timeout: float) -> None: ...
 
 
 def catch_up_error(peer: RunningPeer, timeout: float) -> str | None:
@@ -55,10 +55,7 @@ def catch_up_error(peer: RunningPeer, timeout: float) -> str | None:
     if peer.engine.admission.is_restoring:
         return RESTORING
     try:
-        # The wait has its own limit, because a callback may block the thread that expires the request.
-        peer._submit_read_index(timeout).result(timeout)
-    except NotSupportedError:
-        pass  # a zmq-raft leader does not support ReadIndex
+        peer._wait_caught_up(timeout)
     except (RequestTimeoutError, TimeoutError):
         return f"the peer has not caught up with the leader, {leader_id}, within {timeout:.2g} s"
     except ZmqRaftError as error:
