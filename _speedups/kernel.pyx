@@ -36,6 +36,7 @@ cdef enum:
     SIZE_MAX_BYTES = 8 * 1024 * 1024
     SPLICE_SIZE_MIN = 512
     CACHED_COUNT_MAX = 65536
+    CACHED_SIZE_MAX = 1024
     TRACKING_SIZE = 256
     WRITE_SIZE = 400
     WRITE_COPIES = 6
@@ -326,7 +327,7 @@ cdef class Items:
 
     cdef inline int touch(self, bytes key, value, bytes data) except -1:
         self.touched[key] = value
-        if len(self.records) < CACHED_COUNT_MAX:
+        if len(self.records) < CACHED_COUNT_MAX and len(data) <= CACHED_SIZE_MAX:
             self.records[key] = data
         return 0
 

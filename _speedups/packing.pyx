@@ -583,9 +583,15 @@ cdef class _Encoder:
     cdef int read_only(self, value, int depth) except -1:
         """Write a read-only value by way of a mutable copy. The registry raises if the type is not supported at all."""
         thawed = self.registry.thaw(value)
+        # A new copy cannot be in two places, and `seen` would keep it in memory until the transaction ends.
+        seen = self.seen
+        self.seen = None
         if self.unknown and PyLong_FromVoidPtr(<void *> value) in self.unknown:
-            return self.instance(self.plans.by_class[type(thawed)], thawed, value, depth - 1)
-        return self.write(thawed, depth)
+            self.instance(self.plans.by_class[type(thawed)], thawed, value, depth - 1)
+        else:
+            self.write(thawed, depth)
+        self.seen = seen
+        return 0
 
     cdef int claim(self, value) except -1:
         """Add a mutable value to ``seen``. Raise if it is already there, because decoding would not keep the alias."""

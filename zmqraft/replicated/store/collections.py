@@ -241,6 +241,7 @@ class Table(MutableMapping[_K, _V]):
 
         Args:
             convert: Takes a key and its value, and returns the new value. It must not keep the old one.
+                What it stores elsewhere, such as in another table, counts toward the memory limit.
 
         Raises:
             ValueError: ``convert`` has returned None for a value that was not None.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import tracemalloc
 import weakref
 from collections.abc import Callable
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import make_dataclass
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -231,3 +233,131 @@ def test_default_limit_stops_one_string_in_many_keys() -> None:
         tracemalloc.stop()
     assert peak < 400 * 2**20
     assert not code.table
+
+
+@pytest.mark.usefixtures("low_limit")
+def test_repeated_reads_share_one_value_until_it_changes(store: Store) -> None:
+    def read(self: Any) -> None:
+        kept = [self.keys["7"] for _ in range(1000)]
+        assert all(value is kept[0] for value in kept)
+        self.keys.put("7", [1])
+        assert self.keys["7"] == [1]
+
+    Leader(code := app(read), store, types=[CLASSES.old]).apply(code.run)
+
+
+def migrate_and(keep: Callable[[Any, int, Any], object]) -> Callable[[Any], None]:
+    """Return an ``act`` whose conversion passes each old value to ``keep``."""
+
+    def act(self: Any) -> None:
+        def replace(key: int, old: Any) -> int:
+            keep(self, key, old)
+            return 0
+
+        self.total = []
+        self.other = Table()
+        self.queue.append([])
+        self.table.migrate(replace)
+
+    return act
+
+
+def keep_in_closure(self: Any) -> None:
+    kept: list[Any] = []
+    migrate_and(lambda _, key, old: kept.append(old))(self)
+
+
+KEEPERS = {
+    "migrate to another collection": migrate_and(lambda self, key, old: self.queue.append(old)),
+    "migrate to a new table": migrate_and(lambda self, key, old: self.other.update({key: old})),
+    "migrate to one item": migrate_and(lambda self, key, old: self.queue[0].append(old)),
+    "migrate to an attribute": migrate_and(lambda self, key, old: self.total.append(old)),
+    "migrate to copies": migrate_and(lambda self, key, old: self.queue.append(deepcopy(old))),
+    "migrate to a closure": keep_in_closure,
+}
+ROWS: dict[str, Callable[[], Any]] = {
+    "text": lambda: TEXT,
+    "numbers": lambda: [*range(1000, 1250)],
+    "dicts": lambda: [{"sku": "A12", "quantity": 1} for _ in range(30)],
+    "empty lists": lambda: [[] for _ in range(150)],
+    "instances": lambda: [CLASSES.old([], 1) for _ in range(50)],
+}
+
+
+@cache
+def store_of(row: str, count: int) -> Store:
+    def add(self: Any) -> None:
+        self.keys.put(str(len(self.table)), ROWS[row]())
+        self.table[len(self.table)] = ROWS[row]()
+
+    leader = Leader(code := app(add), types=[CLASSES.old])
+    for _ in range(count):
+        leader.apply(code.run)
+    return leader.store
+
+
+@pytest.mark.parametrize("name", KEEPERS)
+def test_migrate_counts_what_its_function_keeps(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = store_of("dicts", ROW_COUNT)
+    monkeypatch.setattr(invoker, "MEMORY_MAX", 0)
+    failure = Leader(app(KEEPERS[name], 2), store, upgrade_size=50_000).executor.failures["App"]
+    assert re.search(r"too much to keep in memory, last in \S+; expand and contract", failure)
+
+
+TRANSACTIONS: dict[str, Callable[[Any], object]] = {
+    **KEEPERS,
+    "plain migrate": lambda self: self.table.migrate(lambda _, old: [old]),
+    "table scan": EXCESSES["table scan"],
+    "KeyValue scan": EXCESSES["KeyValue scan"],
+    "loop": lambda self: self.table.update({key: [self.table[key]] for key in range(30)}),
+    "kept reads": lambda self: len([self.keys["0"] for _ in range(1000)]),
+    "stored reads": lambda self: self.queue.extend(self.keys["0"] for _ in range(1000)),
+    "kept versions": lambda self: len([(self.keys.put("0", [n, self.keys["1"]]), self.keys["0"]) for n in range(1000)]),
+}
+
+
+def peak_of(leader: Leader, code: Any) -> int:
+    tracemalloc.start()
+    try:
+        with contextlib.suppress(CommandError):
+            leader.apply(code.run)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return peak
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", ROWS)
+@pytest.mark.parametrize("name", TRANSACTIONS)
+def test_counted_memory_is_close_to_the_real_peak(name: str, row: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    limit = 1_000_000
+    transactions = []
+
+    def act(self: Any) -> None:
+        transactions.append(self._zmqraft_source)
+        TRANSACTIONS[name](self)
+
+    leader = Leader(code := app(act), store_of(row, 400), types=[CLASSES.old])
+    monkeypatch.setattr(invoker, "MEMORY_MAX", limit)
+    peak = peak_of(leader, code)
+    # Even an empty command needs buffers, such as that of msgpack in the pure build.
+    overhead = peak_of(Leader(empty := app(lambda _: None)), empty)
+    counted = limit - transactions[0].room
+    assert peak < 1.5 * min(counted, limit) + overhead + 50_000
+    # A write is also counted for its copies in the log and in messages, which a refused command never makes.
+    assert counted < 8 * peak
+
+
+@pytest.mark.slow
+def test_default_limit_allows_a_migrate_of_150_000_rows() -> None:
+    def add(self: Any) -> None:
+        first = len(self.table)
+        self.table.update({key: CLASSES.old("x" * 200, 1) for key in range(first, first + 10_000)})
+
+    leader = Leader(code := app(add), types=[CLASSES.old])
+    for _ in range(15):
+        leader.apply(code.run)
+    code = upgrade_with(lambda self: self.table.migrate(lambda _, old: convert(old)))
+    assert not Leader(code, leader.store, types=[CLASSES.new]).executor.failures
+    assert code.table[149_999].cents == 100
