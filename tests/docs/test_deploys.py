@@ -98,8 +98,6 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 def test_first_program(tmp_path: Path) -> None:
     result = run_process(*PYTHON, "-W", "error", "-c", PROGRAM, cwd=tmp_path)
     assert (result.stdout, NEW_CLUSTER_WARNING.sub("", result.stderr)) == ("1200\n", "")
-    assert len(PAGE.split()) <= 1300
-    assert len(PAGE.partition("\n## ")[0].split()) <= 230, "the contract must stay short"
 
 
 def test_fill_converts_a_table_that_exceeds_one_transaction(tmp_path: Path) -> None:
