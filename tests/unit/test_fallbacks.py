@@ -112,7 +112,7 @@ COPIES: dict[str, tuple[int, list[Any]]] = {
     "checksums": (3, []),
     "commit_loop": (8, [remote_peer, checksum_segment, EntryType, KeyRole]),
     "frames": (0, []),
-    "kernel": (8, []),
+    "kernel": (9, []),
     "log_index": (2, [EntryType]),
     "loop_io": (1, [zmq]),
     "packing": (25, [layout]),

@@ -84,6 +84,18 @@ def test_decorator_above_command_or_query_is_reported(mark: Any, traced: Any) ->
             def deposit(self) -> None: ...
 
 
+def test_proxy_above_command_is_reported() -> None:
+    class Proxy:
+        """Like the wrappers of wrapt, it claims the class of what it wraps."""
+
+        __class__ = property(lambda _: type(command(lambda self: None)))
+
+        def __get__(self, instance: object, owner: type) -> None: ...
+
+    with pytest.raises(TypeError, match=r"Account\.deposit has a decorator above @command"):
+        type("Account", (Replicated,), {"deposit": Proxy()})
+
+
 def new_peer(*arguments: Any, **options: Any) -> Peer:
     return Peer(*arguments, **{"data_dir": "never used", "secret": SECRET, **options})
 

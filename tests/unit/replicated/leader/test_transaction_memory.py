@@ -267,7 +267,17 @@ def keep_in_closure(self: Any) -> None:
     migrate_and(lambda _, key, old: kept.append(old))(self)
 
 
+class Collector:
+    def __init__(self) -> None:
+        self.rows: list[Any] = []
+
+    def convert(self, key: int, old: Any) -> int:
+        self.rows.append(old)
+        return 0
+
+
 KEEPERS = {
+    "migrate to a helper": lambda self: self.table.migrate(Collector().convert),
     "migrate to another collection": migrate_and(lambda self, key, old: self.queue.append(old)),
     "migrate to a new table": migrate_and(lambda self, key, old: self.other.update({key: old})),
     "migrate to one item": migrate_and(lambda self, key, old: self.queue[0].append(old)),
@@ -306,6 +316,7 @@ def test_migrate_counts_what_its_function_keeps(name: str, monkeypatch: pytest.M
 
 TRANSACTIONS: dict[str, Callable[[Any], object]] = {
     **KEEPERS,
+    "migrate to larger rows": migrate_and(lambda self, key, old: self.queue.append([{"n": []} for _ in range(400)])),
     "plain migrate": lambda self: self.table.migrate(lambda _, old: [old]),
     "table scan": EXCESSES["table scan"],
     "KeyValue scan": EXCESSES["KeyValue scan"],
