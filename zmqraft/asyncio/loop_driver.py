@@ -43,7 +43,7 @@ def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
 class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
     """The outcome of a request. Cancelling the future cancels the request immediately."""
 
-    __slots__ = ("owner",)
+    __slots__ = ("own_id", "owner")
 
     def cancel(self, msg: Any | None = None) -> bool:
         """Cancel the request. An update that was already sent may still be committed.
@@ -105,6 +105,8 @@ class LoopDriver(Driver):
         RuntimeError: No event loop is running.
         ConfigurationError: The event loop cannot poll sockets.
     """
+
+    has_tasks = True
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         self.loop = asyncio.get_running_loop()

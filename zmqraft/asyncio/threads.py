@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 import threading
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
+
+from zmqraft.errors import RequestTimeoutError
 
 _Result = TypeVar("_Result")
 
@@ -25,18 +28,31 @@ class ThreadPool:
         self._size = size
         # Protects `_jobs` and `_thread_count`.
         self._lock = threading.Lock()
-        self._jobs: deque[Callable[[], None]] = deque()
+        self._jobs: OrderedDict[Future[Any], Callable[[], None]] = OrderedDict()
         self._thread_count = 0
 
-    def run(self, function: Callable[[], _Result]) -> asyncio.Future[_Result]:
-        """Return a future of the function's result. Cancelling the future skips a function that has not begun."""
+    def run(self, function: Callable[[], _Result], timeout: float = math.inf) -> asyncio.Future[_Result]:
+        """Return a future of the function's result. Cancelling the future skips a function that has not begun.
+
+        If the function has not begun within ``timeout`` seconds, the future fails with RequestTimeoutError.
+        """
         future: Future[_Result] = Future()
         with self._lock:
             if self._thread_count < self._size:
                 threading.Thread(target=self._work, name="zmqraft blocking call", daemon=True).start()
                 self._thread_count += 1
-            self._jobs.append(partial(_run_job, function, contextvars.copy_context(), future))
-        return asyncio.wrap_future(future)
+            self._jobs[future] = partial(_run_job, function, contextvars.copy_context(), future)
+        outcome = asyncio.wrap_future(future)
+        if timeout < math.inf:
+            timer = outcome.get_loop().call_later(timeout, self._expire, future)
+            outcome.add_done_callback(lambda _: timer.cancel())
+        return outcome
+
+    def _expire(self, future: Future[Any]) -> None:
+        with self._lock:
+            job = self._jobs.pop(future, None)
+        if job is not None and not future.cancelled():
+            future.set_exception(RequestTimeoutError("the call was not sent: timed out behind earlier calls"))
 
     def _work(self) -> None:
         while True:
@@ -44,7 +60,7 @@ class ThreadPool:
                 if not self._jobs:
                     self._thread_count -= 1
                     return
-                job = self._jobs.popleft()
+                _, job = self._jobs.popitem(last=False)
             job()
 
 

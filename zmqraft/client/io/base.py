@@ -120,7 +120,7 @@ class LogClientBase:
         self._requester = Requester(self._session, self._driver, options, name=f"a {type(self).__name__}")
         self._limit = self._requester.limit
         self._updates = CallQueue(self._requester, partial(update_request, self._secret))
-        self._applies = CallQueue(self._requester, partial(apply_request, self._secret))
+        self._applies = self._updates.sibling(partial(apply_request, self._secret))
         self._queries = CallQueue(self._requester, partial(query_request, self._secret), "query")
 
     @property

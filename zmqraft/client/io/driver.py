@@ -62,6 +62,9 @@ class Signal(Protocol):
 class Driver(ABC):
     """Owns the sockets of a session. Clients use only the methods in the section "for clients"."""
 
+    #: Whether the callers are tasks in the driver's own thread. Unlike those of threads, their calls have an order.
+    has_tasks = False
+
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         #: The connection for requests.
         self.dealer: ZmqSocketBase | None = None

@@ -10,16 +10,16 @@ from __future__ import annotations
 import contextlib
 import math
 import weakref
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 from functools import partial
-from itertools import compress, repeat
+from itertools import compress, groupby, repeat
 from operator import attrgetter
 from typing import Any, Final
 
 from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_urls
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.io.updates import Batch, RequestFactory, UpdateQueue
+from zmqraft.client.io.updates import Batch, RequestFactory, Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
@@ -99,6 +99,7 @@ class Requester:
     def send(self, request: Request, deadline: float) -> Any:
         """Send a request that is exempt from the limit, and return a future of its result. Raises ClosedError."""
         future = self.driver.new_future()
+        future.own_id = None
         request.deadline = deadline
         request.sink = _Callers(self, request, [future], sizes=None)
         self.driver.call(partial(self.session.start, request))
@@ -137,12 +138,23 @@ class CallQueue(UpdateQueue):
         self._item_name = item_name
         self._needs_leader = needs_leader
         self._seats: deque[None] = deque()
+        # The calls of the tasks that wait for capacity, or have not resumed since they got it, by their futures.
+        self._blocked: OrderedDict[RequestFutureBase, Update] = OrderedDict()
         self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
         # The last ``timeout`` argument that was validated, and the seconds that it stands for.
         self._valid_timeout: tuple[float | None, float] = (None, requester.options.timeout or math.inf)
 
-    async def submit(self, data: Any, request_id: bytes | None, timeout: float | None) -> Any:
+    def sibling(self, new_request: RequestFactory) -> CallQueue:
+        """Return a queue for another kind of update. The calls of both queues are sent in one common order."""
+        sibling = CallQueue(self._requester, new_request)
+        sibling.queued = self.queued
+        sibling._blocked = self._blocked
+        return sibling
+
+    async def submit(self, data: Any, request_id: bytes | None, timeout: float | None, future: Any = None) -> Any:
         """Wait for in-flight capacity, queue a call, and return its future. Thread-safe if the driver is.
+
+        Without a ``future``, the driver creates one.
 
         Raises:
             LocalProtocolError: The data or the request id is invalid.
@@ -150,43 +162,71 @@ class CallQueue(UpdateQueue):
             ClosedError: The requester is closed.
         """  # noqa: DOC201
         request_id = encode_request_id(request_id) if request_id else None
-        valid_timeout, seconds = self._valid_timeout
-        has_seat = False
-        if self._seats and timeout == valid_timeout and type(data) is bytes and 0 < len(data) <= self._seated_size_max:
-            # Another thread may have taken the last seat. `contextlib.suppress` would double the cost of a call.
-            try:
-                self._seats.pop()
-                has_seat = True
-            except IndexError:
-                pass
+        future = future or self.driver.new_future()
+        future.own_id = request_id
         try:
-            if has_seat:
-                deadline = self.driver.now() + seconds
-            else:
-                data = self._requester.checked(data, self._item_name)
-                deadline = await self._reserve(len(data), timeout)
-            future = self.driver.new_future()
-            future.owner = self
-            if request_id:
-                future.own_id = request_id
-            self.put((request_id, data, deadline, future))
+            if not self._put_seated(data, timeout, future):
+                await self._put_unseated(data, timeout, future)
         except Exception as error:
             attach_request_id(error, request_id)
             raise
         return future
 
-    async def _reserve(self, size: int, timeout: float | None) -> float:
-        """Reserve capacity for a call without a seat, and seats for the next calls. Return the call's deadline."""
+    def _put_seated(self, data: Any, timeout: float | None, future: RequestFutureBase) -> bool:
+        """Queue a call if it can take a seat, and return whether so."""
+        valid_timeout, seconds = self._valid_timeout
+        if not self._seats or self._blocked or timeout != valid_timeout:
+            return False
+        if type(data) is not bytes or not 0 < len(data) <= self._seated_size_max:
+            return False
+        try:
+            self._seats.pop()
+        except IndexError:
+            return False  # Another thread has taken the last seat.
+        future.owner = self
+        self.put((future.own_id, data, self.driver.now() + seconds, future))
+        return True
+
+    async def _put_unseated(self, data: Any, timeout: float | None, future: RequestFutureBase) -> None:
+        """Validate a call, reserve capacity for it and seats for the next calls, and queue it."""
         limit = self._requester.limit
+        data = self._requester.checked(data, self._item_name)
         deadline = self._requester.deadline(timeout)
         self._valid_timeout = (timeout, timeout or self._requester.options.timeout or math.inf)
-        size = max(size, _SEAT_SIZE)
-        if not limit.take(size, force=not self._needs_leader):
+        future.owner = self
+        update = (future.own_id, data, deadline, future)
+        size = max(len(data), _SEAT_SIZE)
+        if limit.take(size, force=not self._needs_leader):
+            # Capacity is granted in FIFO order, so all blocked tasks have theirs, and have only not resumed yet.
+            while self._blocked:
+                self._put_first_blocked()
+        elif self.driver.has_tasks:
+            await self._put_in_turn(update, size)
+            return
+        else:
             await limit.acquire(size, deadline)
         # There are as many new seats as queued calls, so a lone call pays nothing.
         if self.queued and not self._seats:
             self._seats.extend([None] * limit.take_free(len(self.queued), _SEAT_SIZE))
-        return deadline
+        self.put(update)
+
+    async def _put_in_turn(self, update: Update, size: int) -> None:
+        """Wait for capacity, and queue a task's call. If a later task runs first, that task queues this call too."""
+        _, _, deadline, future = update
+        self._blocked[future] = update
+        try:
+            await self._requester.limit.acquire(size, deadline, is_used=lambda: future not in self._blocked)
+            while future in self._blocked:
+                self._put_first_blocked()
+        except BaseException:
+            self._blocked.pop(future, None)
+            future.cancel()
+            raise
+
+    def _put_first_blocked(self) -> None:
+        future, update = next(iter(self._blocked.items()))
+        self.put(update)  # If this raises ClosedError, the call stays blocked, so that its own task raises too.
+        del self._blocked[future]
 
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
@@ -207,17 +247,20 @@ class CallQueue(UpdateQueue):
         sizes = [*map(len, payloads)]
         reserved_size = sum(map(max, sizes, repeat(_SEAT_SIZE)))
         # A call that was cancelled while it was queued has no owner.
-        is_wanted = [*map(_owner_of, futures)]
-        if not all(is_wanted):
+        owners = [*map(_owner_of, futures)]
+        if not all(owners):
             columns: list[Sequence[Any]] = [own_ids, payloads, futures, sizes]
-            own_ids, payloads, futures, sizes = ([*compress(each, is_wanted)] for each in columns)
-        requester.limit.release(reserved_size - sum(sizes), len(is_wanted) - len(futures))
-        if not futures:
-            return
-        request = self._new_request(own_ids, payloads)
-        request.deadline = deadline
-        request.sink = _Callers(requester, request, futures, sizes)
-        requester.session.start(request, now)
+            own_ids, payloads, futures, sizes = ([*compress(each, owners)] for each in columns)
+        requester.limit.release(reserved_size - sum(sizes), len(owners) - len(futures))
+        stop = 0
+        # The batch may include calls of a sibling, but a request has only one kind.
+        for queue, run in groupby(filter(None, owners)):
+            part = slice(stop, stop + len([*run]))
+            stop = part.stop
+            request = queue._new_request(own_ids[part], payloads[part])
+            request.deadline = deadline
+            request.sink = _Callers(requester, request, futures[part], sizes[part])
+            requester.session.start(request, now)
 
 
 class RequestFutureBase:

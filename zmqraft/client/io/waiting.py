@@ -119,8 +119,10 @@ class InFlightLimit:
             self._taken_size += count * size
             return count
 
-    async def acquire(self, size: int, deadline: float) -> None:
+    async def acquire(self, size: int, deadline: float, is_used: Callable[[], bool] = lambda: False) -> None:
         """Wait for capacity for an update of ``size`` bytes, and reserve it.
+
+        A wait that is cancelled after its admission releases the capacity, unless ``is_used`` returns True.
 
         Raises:
             RequestTimeoutError: No capacity became available before ``deadline``.
@@ -140,7 +142,8 @@ class InFlightLimit:
                         f"the update was not sent: timed out with {self.count} updates ({self.size} bytes) in flight"
                     )
         except BaseException:
-            self._driver.call_if_open(lambda _: self._abandon(waiter))
+            if not is_used():
+                self._driver.call_if_open(lambda _: self._abandon(waiter))
             raise
 
     def close(self, error: ClosedError | None = None) -> None:
