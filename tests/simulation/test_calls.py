@@ -24,7 +24,7 @@ from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.session.entries_request import EntriesRequest
-from zmqraft.constants import COMMIT_NOTICE, READ_INDEX
+from zmqraft.constants import APPLY, COMMIT_NOTICE, READ_INDEX, REQUEST_UPDATE, UPDATES
 from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
@@ -68,6 +68,17 @@ class CallCluster(SimulatedCluster):
         blocked = (self.current_leader.id, follower.id)
         self.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
 
+    def drop_next_update(self) -> None:
+        """Drop the next message with updates, and then reset the network's filter."""
+
+        def passes(is_reply: bool, source: str, target: str, frames: list[bytes]) -> bool:
+            if is_reply or frames[1] not in (REQUEST_UPDATE, UPDATES, APPLY):
+                return True
+            self.network.filter = None
+            return False
+
+        self.network.filter = passes
+
     def new_client(self, name: str, host_id: str | None = None) -> CallingClient:
         client = CallingClient(self, name, Random(name), host_id=host_id, keys=1)
         client.stop()
@@ -97,6 +108,27 @@ def test_batches_finish_despite_small_responses(inline: bool) -> None:
         for call in (cluster.client.apply, cluster.client.query):
             cluster.finish(*(call() for _ in range(5)))
     assert cluster.client.counts == {"results": 6, "queries": 5}
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["client", "peer"])
+def test_update_does_not_overtake_a_lost_one(is_local: bool) -> None:
+    cluster = CallCluster(inline=True)
+    submit = partial(cluster.client.apply_through, cluster.follower) if is_local else cluster.client.apply
+    cluster.drop_next_update()
+    lost = submit()
+    cluster.run_until(lambda: cluster.network.filter is None)
+    cluster.finish(lost, submit())
+    cluster.client.check_order()
+
+
+@pytest.mark.parametrize("in_flight", [4, 16, 1024])
+def test_stream_commits_nothing_after_a_refused_update(in_flight: int) -> None:
+    cluster = CallCluster(inline=True)
+    operations = cluster.client.stream(16, in_flight=in_flight, expired_position=5)
+    cluster.finish(*operations[:5])
+    cluster.finish(cluster.client.apply())
+    cluster.client.check_order()
+    assert cluster.client.counts["refused streams"] == 1
 
 
 @both_threads

@@ -32,7 +32,16 @@ from zmqraft.storage import MemorySnapshot
 
 ROOT = Path(__file__).parent.parent.parent
 #: What must happen to the calls of `CallingClient` for its checks to mean something.
-CALL_EVENTS = ("follower queries", "forgotten results", "local results", "queries", "results")
+CALL_EVENTS = (
+    "follower queries",
+    "forgotten results",
+    "local results",
+    "queries",
+    "refused streams",
+    "results",
+    "streamed updates",
+    "timed out streams",
+)
 #: What must happen in the applications for their checks to mean something.
 OBJECT_EVENTS = (
     "corrupted replicas",

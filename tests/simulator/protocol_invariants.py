@@ -168,6 +168,9 @@ class ResponseTracker:
         request_id = self._last_ids.get(message_id, message_id)
         request = self._requests[peer.id].get(request_id)
         if request is not None and [*request.frames[:2]] == [identity, message_id]:
+            if reply[0] == constants.RESEND:
+                del self._requests[peer.id][request_id]
+                return
             success, result, _ = Protocols.REQUEST_UPDATE.decode_response(reply[:2])
             if not success or result is not ABSENT:
                 del self._requests[peer.id][request_id]

@@ -341,6 +341,8 @@ class _Run:
         committed = self.cluster.invariants.committed
         log = [entry.request_id if entry.kind is EntryType.STATE else None for entry in committed]
         check_log([operation for operation in history if operation.request_id], log)
+        for client in self._clients:
+            client.check_order()
         indexes = self.cluster.invariants.indexes
         for operation in history:
             operation.index = indexes.get(operation.request_id)
