@@ -22,7 +22,7 @@ from simulator.environment import Violation
 from simulator.machine import KeyValueMachine
 from simulator.peer import SimulatedPeer
 from support.builds import BUILDS, COMPILED
-from support.fuzzing import mutated, mutated_frames
+from support.fuzzing import mutated, mutated_frames, ticket_frames
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.packing import pack
@@ -112,21 +112,23 @@ class FuzzedCluster(SimulatedCluster):
                 return
         deliver(source, frames)
 
-    def send_request(self, peer: SimulatedPeer) -> None:
+    def send_request(self, peer: SimulatedPeer, step: int) -> None:
         random, seconds = self.random, int(peer.wall_seconds()).to_bytes(4, "big")
         updates = [
             LogEntry(index, 0, EntryType.STATE, seconds + random.randbytes(8), random.randbytes(random.randint(1, 9)))
             for index in range(1, random.choice((2, 2, 3, 5)))
         ]
         message_type = random.choice((constants.UPDATES, constants.UPDATES, constants.APPLY, constants.QUERY))
+        ticket = ticket_frames(random, step)
         if message_type == constants.QUERY:
             queries = pack_queries([update.data for update in updates])
             peer.deliver("", [b"client", random.randbytes(4), message_type, SECRET, *queries])
         elif message_type == constants.UPDATES and len(updates) == 1:
-            peer.deliver("", [b"client", updates[0].request_id, constants.REQUEST_UPDATE, SECRET, updates[0].data])
+            (update,) = updates
+            peer.deliver("", [b"client", update.request_id, constants.REQUEST_UPDATE, SECRET, update.data, *ticket])
         else:
             packed = pack(EntryBatch.from_entries(updates))
-            peer.deliver("", [b"client", updates[-1].request_id, message_type, SECRET, *map(bytes, packed)])
+            peer.deliver("", [b"client", updates[-1].request_id, message_type, SECRET, *map(bytes, packed), *ticket])
 
     def fuzz(self) -> list[object]:
         """Run the cluster, and return all that must not depend on the loop."""
@@ -136,8 +138,8 @@ class FuzzedCluster(SimulatedCluster):
         for peer in self.alive:
             peer.deliver = partial(self.deliver_damaged, peer, peer.deliver)  # type: ignore[method-assign]
         try:
-            for _ in range(_REQUESTS):
-                self.send_request(self.leader() or self.peers["1"])
+            for step in range(1, _REQUESTS + 1):
+                self.send_request(self.leader() or self.peers["1"], step)
                 self.run(self.random.choice((0.0, 0.002, 0.01, 0.03)))
         except Violation as violation:
             return [self.trace.hexdigest(), str(violation)]

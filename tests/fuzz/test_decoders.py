@@ -14,12 +14,14 @@ from typing import Any
 import pytest
 
 from support.builds import BUILDS, build_module, module_over
-from support.fuzzing import check_cost, corpus_of, fuzz, mutated, mutated_frames
+from support.fuzzing import check_cost, corpus_of, fuzz, mutated, mutated_frames, ticket_frames
 from support.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
+from zmqraft.constants import RESEND
 from zmqraft.errors import CommandError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, LogEntry, Protocols
 from zmqraft.protocol import results as call_frames
+from zmqraft.protocol.packing import TICKET, decode_ticket
 from zmqraft.storage.snapshot.context import parse_context
 
 CASES = load("frames.json")
@@ -158,6 +160,23 @@ def test_tables(seed: int, fuzz_seconds: float | None) -> None:
             assert modules[0].pack(modules[0].unpack(1, table, data)) == [table, data]
 
     assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_tickets(seed: int, fuzz_seconds: float | None) -> None:
+    """The reply to any accepted ticket can repeat its number."""
+
+    def check(frames: object) -> None:
+        assert isinstance(frames, list)
+        try:
+            ticket = decode_ticket(frames)
+        except RemoteProtocolError:
+            return
+        if ticket is not None:
+            assert TICKET.pack(*ticket) == frames[0]
+            reply = Protocols.RESEND.encode_response(RESEND, ticket.number, 0)
+            assert [*Protocols.RESEND.decode_response(reply)] == [RESEND, ticket.number, 0]
+
+    assert fuzz(seed, fuzz_seconds, lambda random: mutated_frames(random, [ticket_frames(random, 9)]), check)
 
 
 def test_queries(seed: int, fuzz_seconds: float | None) -> None:

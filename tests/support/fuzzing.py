@@ -15,8 +15,9 @@ from random import Random
 from typing import TypeVar
 
 from zmqraft.protocol import encode_uint
+from zmqraft.protocol.packing import TICKET
 
-__all__ = ["CORPUS", "check_cost", "corpus_of", "fuzz", "mutated", "mutated_frames"]
+__all__ = ["CORPUS", "check_cost", "corpus_of", "fuzz", "mutated", "mutated_frames", "ticket_frames"]
 
 T = TypeVar("T")
 
@@ -84,6 +85,18 @@ def mutated_frames(random: Random, messages: Sequence[Sequence[bytes]]) -> list[
         else:
             del frames[at:]
     return frames
+
+
+def ticket_frames(random: Random, step: int) -> list[bytes]:
+    """Return no frame, or a ticket for a client's message number ``step``. Some are out of turn, or invalid."""
+    if random.random() < 0.3:
+        return []
+    recent = max(step - random.randint(1, 8), 0)
+    if random.random() < 0.8:
+        return [TICKET.pack(1, random.choice((0, recent)), step)]
+    numbers = (0, 0, recent, recent, step, 2**32, 2**53 - 1, 2**53, 2**64 - 1)
+    client_id = random.choice((0, 1, 1, 2**32 + 1, 2**64 - 1))
+    return [TICKET.pack(client_id, random.choice(numbers), random.choice(numbers))]
 
 
 def fuzz(seed: int, seconds: float | None, draw: Callable[[Random], object], check: Callable[[object], None]) -> int:
