@@ -316,8 +316,12 @@ def test_migrate_counts_what_its_function_keeps(name: str, monkeypatch: pytest.M
 
 TRANSACTIONS: dict[str, Callable[[Any], object]] = {
     **KEEPERS,
-    "migrate to larger rows": migrate_and(lambda self, key, old: self.queue.append([{"n": []} for _ in range(400)])),
+    "growing migrate": migrate_and(lambda self, key, old: self.queue.append([{"n": []} for _ in range(400)])),
     "plain migrate": lambda self: self.table.migrate(lambda _, old: [old]),
+    "second migrate": lambda self: (
+        self.table.migrate(lambda _, old: old),
+        TRANSACTIONS["growing migrate"](self),
+    ),
     "table scan": EXCESSES["table scan"],
     "KeyValue scan": EXCESSES["KeyValue scan"],
     "loop": lambda self: self.table.update({key: [self.table[key]] for key in range(30)}),
