@@ -154,9 +154,6 @@ cdef Span PACKED_APPEND = span_of(constants.PACKED_APPEND)
 cdef Span NOTICE = span_of(constants.COMMIT_NOTICE)
 cdef Span NOTICE_ID = span_of(b"\0")
 cdef Span SUCCESS = span_of(b"\x01")
-cdef Span UPDATE = span_of(constants.REQUEST_UPDATE)
-cdef Span UPDATES = span_of(constants.UPDATES)
-cdef Span APPLY = span_of(constants.APPLY)
 cdef Span QUERY = span_of(constants.QUERY)
 # The message types of an exclusive state machine.
 cdef Span COMMAND = span_of(constants.OBJECT_CALL)
@@ -746,13 +743,7 @@ cdef class CommitLoop:
         if frames[IDENTITY].size > IDENTITY_SIZE_MAX:
             return False
         self._limit_updates()
-        if is_equal(frames[TYPE], UPDATES) or is_equal(frames[TYPE], APPLY):
-            if message.count != PAYLOAD + 2:
-                return False
-            return self._reader.offer_many(frames, stops_early=True)
-        if not is_equal(frames[TYPE], UPDATE) or message.count != PAYLOAD + 1:
-            return False
-        return self._reader.offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
+        return self._reader.offer_message(frames, message.count, stops_early=True)
 
     cdef bint _on_read(self, Message *message, double now) except -1 nogil:
         """Begin a query or a ReadIndex request. Return False if the engine must decide on the request."""

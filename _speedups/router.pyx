@@ -61,6 +61,10 @@ cdef enum:
     UPDATE_FRAMES = 5
     # Identity, message id, type, secret, table, data.
     UPDATES_FRAMES = 6
+    # The bytes of the ticket that may follow the frames of either message; see `packing.Ticket`.
+    TICKET_SIZE = 24
+    # The bits of a valid ticket number.
+    TICKET_NUMBER_BITS = 53
     # Identity, message id, type, secret, leader id, term, previous index, previous term, commit index; then entries.
     APPEND_FRAMES = 9
     RING_SIZE_MIN = 1024
@@ -556,6 +560,8 @@ cdef class RequestReader:
         """
         if term != self._term or first_index != self._first_index:
             self.close()
+        if term != self._term:
+            self._forget_tickets()
         self._is_open = True
         self._term = term
         self._first_index = first_index
@@ -572,7 +578,8 @@ cdef class RequestReader:
     def close(self):
         """Stop collecting updates, and drop those that `take` has not returned yet."""
         self._is_open = False
-        self.take()
+        if self.take() is not None:
+            self._forget_tickets()
 
     def find(self, bytes request_id not None):
         """Return the index of an update in the current batch, or None."""
@@ -612,6 +619,41 @@ cdef class RequestReader:
             bucket = (bucket + 1) & (self._table_size - 1)
         return bucket
 
+    # --- tickets ----------------------------------------------------------------------------------------------------
+
+    def last_ticket(self, bytes identity not None, uint64_t client_id):
+        """Return the number of the last ticket that this term has taken from a client's connection, or 0."""
+        return self._last_ticket(span_of(identity), client_id)
+
+    def record_ticket(self, bytes identity not None, uint64_t client_id, uint64_t number):
+        """Set `last_ticket`. If too many connections have one, forget the others, which only makes them resend."""
+        self._record_ticket(span_of(identity), client_id, number)
+
+    cdef LastTicket *_ticket_slot(self, uint32_t connection_hash) noexcept nogil:
+        """Return the slot of a connection, or the empty slot for it."""
+        cdef Py_ssize_t position = connection_hash & (TICKET_SLOTS - 1)
+        while self._tickets[position].number and self._tickets[position].connection_hash != connection_hash:
+            position = (position + 1) & (TICKET_SLOTS - 1)
+        return &self._tickets[position]
+
+    cdef uint64_t _last_ticket(self, Span identity, uint64_t client_id) noexcept nogil:
+        cdef LastTicket *slot = self._ticket_slot(_hash_identity(identity))
+        # Two connections may have the same hash, but their client ids differ.
+        return slot.number if slot.client_id == client_id else 0
+
+    cdef void _record_ticket(self, Span identity, uint64_t client_id, uint64_t number) noexcept nogil:
+        cdef uint32_t connection_hash = _hash_identity(identity)
+        if self._ticket_slot(connection_hash).number == 0:
+            if 2 * self._ticket_count >= TICKET_SLOTS:
+                self._forget_tickets()
+            self._ticket_count += 1
+        self._ticket_slot(connection_hash)[0] = LastTicket(connection_hash, client_id, number)
+
+    cdef void _forget_tickets(self) noexcept nogil:
+        if self._ticket_count:
+            memset(self._tickets, 0, sizeof(self._tickets))
+            self._ticket_count = 0
+
     # --- updates ----------------------------------------------------------------------------------------------------
 
     cdef bint _is_new(self, const uint8_t *request_id) except -1 nogil:
@@ -635,7 +677,41 @@ cdef class RequestReader:
     cdef bint _has_room_for(self, Span data) noexcept nogil:
         return data.size <= self._data_size_max and self._count_left > 0 and self._size_left > 0
 
-    cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil:
+    cdef bint offer_message(self, const Span *frames, Py_ssize_t count, bint stops_early) except -1 nogil:
+        if count < UPDATE_FRAMES:
+            return False
+        cdef bint is_single = frames[TYPE].size == 1 and frames[TYPE].start[0] == UPDATE_TYPE
+        if not (is_single or is_equal(frames[TYPE], UPDATES_TYPE) or is_equal(frames[TYPE], APPLY_TYPE)):
+            return False
+        cdef Py_ssize_t plain_count = UPDATE_FRAMES if is_single else UPDATES_FRAMES
+        if count > plain_count and frames[plain_count].size == TICKET_SIZE:
+            return self._offer_in_turn(frames, frames[plain_count], is_batch=not is_single)
+        if is_single:
+            return self._offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
+        return count == plain_count and self._offer_many(frames, stops_early)
+
+    cdef bint _offer_in_turn(self, const Span *frames, Span ticket, bint is_batch) except -1 nogil:
+        """Offer a message that has a ticket; see `ClientRequests._is_in_turn`."""
+        cdef uint64_t client_id = _ticket_field(ticket, 0)
+        cdef uint64_t previous = _ticket_field(ticket, 1)
+        cdef uint64_t number = _ticket_field(ticket, 2)
+        cdef bint is_taken
+        if number >> TICKET_NUMBER_BITS:
+            return False
+        if not previous <= self._last_ticket(frames[IDENTITY], client_id) < number:
+            return False
+        if not is_batch:
+            is_taken = self._offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
+        elif frames[PAYLOAD].size // 4 > self._count_left or frames[PAYLOAD + 1].size > self._size_left:
+            # If only a part fits, the client would have to retry each update of the batch on its own.
+            is_taken = False
+        else:
+            is_taken = self._offer_many(frames, stops_early=True)
+        if is_taken:
+            self._record_ticket(frames[IDENTITY], client_id, number)
+        return is_taken
+
+    cdef bint _offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil:
         if not (self._is_open and request_id.size == REQUEST_ID_SIZE and is_secret(self._secret, secret)):
             return False
         if data.size <= 0 or not self._has_room_for(data):
@@ -645,12 +721,11 @@ cdef class RequestReader:
         self._add(identity, message_id=request_id, request_id=request_id, data=data, result_count=0)
         return True
 
-    cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
+    cdef bint _offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
         """Add the updates of an Updates or Apply request to the batch. Return whether all of them were added.
 
         An update is skipped if it may be a duplicate or exceeds the limits. The updates before it stay in the batch, so
-        False does not mean that nothing was added. The updates after it are still tried, unless ``stops_early`` is set,
-        as it is by the commit loop.
+        False does not mean that nothing was added. The updates after it are still tried, unless ``stops_early`` is set.
         """
         cdef Span message_id = frames[MESSAGE_ID]
         cdef Span table = frames[PAYLOAD]
@@ -713,16 +788,10 @@ cdef class RequestReader:
         Returns True if the whole message was consumed, and False if none or only some of its updates were. The fallback
         never consumes any.
         """
-        cdef Span spans[UPDATES_FRAMES]
-        if len(frames) == UPDATES_FRAMES and frames[TYPE] in (UPDATES, APPLY):
-            for position in range(UPDATES_FRAMES):
-                spans[position] = span_of(frames[position])
-            return self.offer_many(spans, stops_early=False)
-        if len(frames) < UPDATE_FRAMES or frames[TYPE] != b"=":
-            return False
-        return self.offer_one(
-            span_of(frames[IDENTITY]), span_of(frames[MESSAGE_ID]), span_of(frames[SECRET]), span_of(frames[PAYLOAD])
-        )
+        cdef Span spans[UPDATES_FRAMES + 1]
+        for position in range(min(len(frames), UPDATES_FRAMES + 1)):
+            spans[position] = span_of(frames[position])
+        return self.offer_message(spans, len(frames), stops_early=False)
 
     def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
         """Append a new update to the batch, and register its client.
@@ -808,7 +877,7 @@ cdef class RequestReader:
                 self._note_connection(identity, parts, count)
                 if allows is not None and self._is_denied(parts, count, allows):
                     continue
-                if self._take_update(identity, parts, count):
+                if self._take_update(parts, count):
                     continue
                 if self._is_flood(parts, count):
                     self.flood_count += 1
@@ -935,19 +1004,13 @@ cdef class RequestReader:
         self._unauthenticated_count += 1
         return self._unauthenticated_count > UNAUTHENTICATED_MAX
 
-    cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1:
+    cdef bint _take_update(self, zmqraft_msg_t *parts, int count) except -1:
         """Like `offer`, for frames that are still in libzmq's memory."""
-        cdef Span spans[UPDATES_FRAMES]
+        cdef Span spans[UPDATES_FRAMES + 1]
         cdef int position
-        if count == UPDATES_FRAMES and _is_updates(parts, count):
-            for position in range(UPDATES_FRAMES):
-                spans[position] = content_of(&parts[position])
-            return self.offer_many(spans, stops_early=False)
-        if count < UPDATE_FRAMES or not _is_type(&parts[TYPE], UPDATE_TYPE):
-            return False
-        return self.offer_one(
-            name, content_of(&parts[MESSAGE_ID]), content_of(&parts[SECRET]), content_of(&parts[PAYLOAD])
-        )
+        for position in range(min(count, UPDATES_FRAMES + 1)):
+            spans[position] = content_of(&parts[position])
+        return self.offer_message(spans, count, stops_early=False)
 
     cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
         """Return a message as its frames, and a batch with the entries of an AppendEntries or else None.
@@ -991,6 +1054,27 @@ cdef class RequestReader:
         if builder is None:
             return frames, None
         return frames, builder.finish(0)
+
+
+cdef inline uint64_t _ticket_field(Span ticket, Py_ssize_t position) noexcept nogil:
+    """Return one of the three little-endian integers of a ticket."""
+    cdef uint64_t low = <uint32_t> table_item(ticket, 2 * position)
+    cdef uint64_t high = <uint32_t> table_item(ticket, 2 * position + 1)
+    return high << 32 | low
+
+
+cdef uint32_t _hash_identity(Span identity) noexcept nogil:
+    """Hash the identity of a connection. A client can choose its identity, so this uses the secret key of `hash_of`."""
+    cdef uint8_t block[REQUEST_ID_SIZE]
+    cdef uint32_t value = <uint32_t> identity.size
+    cdef Py_ssize_t start
+    # Each block has the hash so far, and the next 8 bytes.
+    for start in range(0, identity.size, 8):
+        memset(block, 0, REQUEST_ID_SIZE)
+        memcpy(block, &value, 4)
+        memcpy(&block[4], identity.start + start, min(8, identity.size - start))
+        value = hash_of(block)
+    return value
 
 
 cdef inline bint _are_valid_updates(Span table, Span data) noexcept nogil:

@@ -169,6 +169,8 @@ UNSUPPORTED: Final = b"zmqraft.unsupported"
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"
+#: Extension: the first frame of the response to updates that the client must send again; see `Protocols.RESEND`.
+RESEND: Final = b"zmqraft.resend"
 #: Extension: the first frame of the response to a custom message on which the state machine has raised an exception.
 #: The second frame is the reason. A zmq-raft client would mistake this response for the state machine's reply, so a
 #: peer sends it only if the message id starts with `CUSTOM_ID_PREFIX`.

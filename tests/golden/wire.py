@@ -240,6 +240,12 @@ def log_responses() -> Samples:
 
     yield "Updates", ask("1", Protocols.UPDATES, *packing.pack_updates([(new_id(), b"a"), (new_id(), b"b")]))
     yield "Apply", ask("1", Protocols.APPLY, *packing.pack_updates([(new_id(), b"c"), (new_id(), b"d")]))
+    ticket = packing.TICKET.pack(0x1122334455667788, 4, 5)
+    yield "ticket", [ticket]
+    out_of_turn = new_id()
+    cluster.request("1", out_of_turn, [b"=", SECRET, b"e", ticket])
+    cluster.run_until(lambda: out_of_turn in cluster.client_replies)
+    yield "RequestUpdate out of turn", [*map(bytes, cluster.client_replies[out_of_turn][0])]
     yield "Query of a follower", ask("2", Protocols.QUERY, *results.pack_queries([b"q"]))
     yield "Capabilities", ask("1", Protocols.CAPABILITIES)[:2]
     yield "ReadIndex", ask("1", Protocols.READ_INDEX)

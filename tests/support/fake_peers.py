@@ -215,7 +215,7 @@ class FakePeer:
     def _updates(self, arguments: Frames, is_leader: bool) -> Frames:
         if not is_leader:
             return Protocols.UPDATES.encode_response(False, self._peers.leader)
-        indexes = [self._peers.commit(update.data, update.request_id) for update in unpack(0, *arguments)]
+        indexes = [self._peers.commit(update.data, update.request_id) for update in unpack(0, *arguments[:2])]
         are_consecutive = indexes == [*range(indexes[0], indexes[0] + len(indexes))]
         return Protocols.UPDATES.encode_response(are_consecutive, *indexes[-1:] * are_consecutive)
 

@@ -247,6 +247,7 @@ class Protocols:
         "RequestConfig",
         constants.REQUEST_CONFIG,
         "is_peer:bool?",
+        # A client gets the size limit of an update in place of the configuration.
         "is_leader:bool leader_id:json peers:json cluster_id:string? configuration:json? index:uint?"
         " commit_index:uint?",
     )
@@ -364,6 +365,14 @@ class Protocols:
         None,
         "",
         "marker:bytes reason:string responder_id:string",
+    )
+    #: Extension: the response to updates that the leader cannot take now. It has the number of their ticket, and that
+    #: of the last ticket that the leader has taken.
+    RESEND: Final = FramesProtocol(
+        "Resend",
+        None,
+        "",
+        "marker:bytes number:uint last_taken:uint",
     )
     #: Extension: make a peer found a new cluster, although some of the peers in its peer list are unreachable.
     BOOTSTRAP: Final = FramesProtocol(

@@ -190,7 +190,7 @@ class TestBatching:
 
     def test_rejected_update_fails_alone(self, clients: Clients, scripted: FakePeers) -> None:
         def respond(arguments: Frames) -> list[Frames]:
-            if arguments == [b"7"]:
+            if arguments[0] == b"7":
                 return [Protocols.REQUEST_UPDATE.encode_response(False)]
             return [Protocols.REQUEST_UPDATE.encode_response(True, scripted.commit(arguments[0]))]
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pytest
 
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, started
-from zmqraft.constants import ABSENT, UPDATES, UPDATES_MAX
+from zmqraft.constants import ABSENT, RESEND, UPDATES, UPDATES_MAX
 from zmqraft.protocol import Protocols, new_request_id
-from zmqraft.protocol.packing import pack_updates
+from zmqraft.protocol.packing import TICKET, pack_updates
 from zmqraft.server.engine.clients import requests
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
 
@@ -341,3 +341,59 @@ def test_size_limit_counts_only_pending_updates(cluster: VirtualCluster, monkeyp
         cluster.run(0.1)
         assert all(map(cluster.committed, request_ids))
     assert "too many uncommitted updates" not in cluster.leader().running.dropped
+
+
+# --- tickets ----------------------------------------------------------------------------------------------------------
+
+
+def send_in_turn(
+    cluster: VirtualCluster, previous: int, number: int, *ids: bytes, client_id: int = 2**63, client: bytes = b"client"
+) -> list[bytes]:
+    """Send an update with a ticket, or a batch with these request ids. Return the last reply."""
+    message_id = new_request_id(cluster.wall)
+    frames = [b"=", SECRET, b"data"]
+    if ids:
+        frames = [UPDATES, SECRET, *pack_updates((each, b"data") for each in ids)]
+    cluster.request(cluster.leader().id, message_id, [*frames, TICKET.pack(client_id, previous, number)], client)
+    cluster.run(0.05)
+    return [*cluster.client_replies[message_id][-1]]
+
+
+def resend(number: int, last_taken: int) -> list[bytes]:
+    return Protocols.RESEND.encode_response(RESEND, number, last_taken)
+
+
+def committed_at(index: int) -> list[bytes]:
+    return Protocols.REQUEST_UPDATE.encode_response(True, index)
+
+
+def test_ticket_needs_its_predecessor_and_no_later_transmission(cluster: VirtualCluster) -> None:
+    assert send_in_turn(cluster, 0, 1) == committed_at(2)
+    assert send_in_turn(cluster, 2, 3) == resend(3, 1)
+    assert send_in_turn(cluster, 1, 5) == committed_at(3)
+    assert send_in_turn(cluster, 3, 4) == resend(4, 5)
+
+
+def test_batch_with_ticket_stops_at_a_rejected_update(cluster: VirtualCluster, leader: Peer) -> None:
+    ids = [new_request_id(cluster.wall - age) for age in (0, 9 * HOUR, 0)]
+    assert send_in_turn(cluster, 0, 1, *ids) == Protocols.UPDATES.encode_response(False)
+    assert send_in_turn(cluster, 1, 2) == resend(2, 0)
+    assert [entry.request_id for entry in leader.entries() if entry.is_state] == ids[:1]
+
+
+def test_other_clients_cannot_advance_or_evict_a_ticket(cluster: VirtualCluster, leader: Peer) -> None:
+    assert send_in_turn(cluster, 0, 1) == committed_at(2)
+    assert send_in_turn(cluster, 0, 2, client=b"has the same id") == committed_at(3)
+    for client_id in range(20_000):
+        leader.running.clients.reader.record_ticket(b"invents ids", client_id, 1)
+    assert send_in_turn(cluster, 2, 3) == resend(3, 1)
+    # This client has the identity of a connection that is gone.
+    assert send_in_turn(cluster, 1, 2, client_id=7) == resend(2, 0)
+
+
+def test_forgotten_ticket_costs_one_resend(cluster: VirtualCluster, leader: Peer) -> None:
+    assert send_in_turn(cluster, 0, 1) == committed_at(2)
+    for connection in range(20_000):
+        leader.running.clients.reader.record_ticket(b"%d" % connection, 7, 1)
+    assert send_in_turn(cluster, 1, 2) == resend(2, 0)
+    assert send_in_turn(cluster, 0, 3) == committed_at(3)

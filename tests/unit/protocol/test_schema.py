@@ -115,7 +115,7 @@ def test_recorded_broadcasts_decode(schema: ModuleType) -> None:
 
 
 def test_every_message_has_example() -> None:
-    assert {name for name in vars(Chosen) if name.isupper()} == {*REQUESTS, "REJECTION"}  # only a response
+    assert {name for name in vars(Chosen) if name.isupper()} == {*REQUESTS, "REJECTION", "RESEND"}  # only responses
 
 
 def test_urls(schema: ModuleType) -> None:
@@ -302,7 +302,7 @@ def test_codec_validates_arguments(frames: ModuleType) -> None:
 
 def test_message_types_match_constants() -> None:
     for name, value in inspect.getmembers(Chosen):
-        if name.isupper() and name not in ("STATE_BROADCAST", "REJECTION"):
+        if name.isupper() and name not in ("STATE_BROADCAST", "REJECTION", "RESEND"):
             what_zmq_raft_sees = {
                 "CONDITIONAL_CONFIG_UPDATE": "CONFIG_UPDATE",
                 "POLL": "REQUEST_LOG_INFO",

@@ -277,6 +277,7 @@ class _Pipeline(UpdateQueue):
             self._limit.release(size, len(payloads))
             return
         request = update_request(self.session.secret, own_ids, payloads)
+        request.known_ids = set(own_ids)
         request.deadline = deadline
         request.sink = _Batch(self, request, own_ids, size)
         self.batches.append(request.sink)

@@ -41,20 +41,20 @@ def _unsupported(method: str) -> NotSupportedError:
 class ApplyRequest(UpdateRequest):
     """Apply (an extension) with one update. The result is its outcome."""
 
-    __slots__ = ("_data",)
+    __slots__ = ()
 
     def __init__(self, request_id: bytes, data: bytes) -> None:
         # This skips the encoding in `UpdateRequest`. The frames depend on the leader, so `prepare` builds them.
         Request.__init__(self, [request_id])
-        self._data = data
+        self.data = data
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         if session.is_zmqraft:
-            self.frames = [self.id, APPLY, session.secret, *pack_updates([(self.id, self._data)])]
+            self.frames = [self.id, APPLY, session.secret, *pack_updates([(self.id, self.data)])]
         elif self.sent_at:
             # The leader runs zmq-raft, but the update was already sent to an earlier leader, which may have appended
             # it. Failing would leave its fate unknown, so commit it as a plain update, which has no result.
-            self.frames = [self.id, REQUEST_UPDATE, session.secret, self._data]
+            self.frames = [self.id, REQUEST_UPDATE, session.secret, self.data]
         else:
             session.fail(self, _unsupported("apply"))
             return False
@@ -90,7 +90,7 @@ class BatchApplyRequest(BatchUpdateRequest):
         else:
             # The reply is partial. Each remaining update is sent again on its own, to fetch its result.
             self.sink.deliver(outcomes)
-            session.replace(self, self.unbatch(), now)
+            session.split(self, now)
 
 
 def apply_request(secret: bytes, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> Request:

@@ -188,7 +188,7 @@ class RequestContext(Protocol):
     def record_commit(self, request: Request, index: int, now: float) -> None: ...
     def fail(self, request: Request, error: Exception) -> None: ...
     def cancel(self, request: Request) -> bool: ...
-    def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None: ...
+    def split(self, batch: UpdateRequest, now: float) -> None: ...
     def on_not_leader(self, request: Request, leader_id: str | None, now: float) -> None: ...
     def learn(self, peers: Sequence[tuple[str, str]]) -> None: ...
     def change_id(self, request: Request, frames: list[bytes]) -> None: ...
@@ -214,6 +214,8 @@ class Request:
         sequence: The request's position among all messages sent on the current connection.
         duplicates: Other requests with the same id, which share its outcome.
         has_gaps: Whether some of its callers have cancelled. Its sink sets this.
+        known_ids: The request ids that callers have passed or seen. The others may be renewed, so that an update cannot
+            expire before it is sent. None if no id may change, as after a socket has accepted the request.
     """
 
     __slots__ = (
@@ -223,6 +225,7 @@ class Request:
         "has_gaps",
         "id",
         "is_resent",
+        "known_ids",
         "live",
         "number",
         "sent_at",
@@ -252,6 +255,7 @@ class Request:
         self.sequence = 0
         self.duplicates: list[Request] | None = None
         self.has_gaps = False
+        self.known_ids: set[bytes | None] | None = None
 
     def on_start(self, session: RequestContext) -> None:
         """Begin any work that needs no peer. The session has just accepted the request."""
@@ -290,7 +294,7 @@ class Request:
 class UpdateRequest(Request):
     """RequestUpdate: append data to the log. The result is the index of its entry."""
 
-    __slots__ = ()
+    __slots__ = ("data",)
 
     timeout_error = OutcomeUnknownError
     liveness = Liveness.COMMITS
@@ -303,6 +307,20 @@ class UpdateRequest(Request):
             raise LocalProtocolError("update data must not be empty")
         frames = Protocols.REQUEST_UPDATE.encode_request(REQUEST_UPDATE, secret, data)
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
+        self.data = data
+
+    def renewable_age_s(self) -> float:
+        """Return the age of the request ids that `renew_ids` would replace, or 0 if there are none."""
+        if self.known_ids is not None:
+            for request_id in self.request_ids:
+                if request_id not in self.known_ids:
+                    return abs(request_id_age_s(request_id))  # The clock may have been set back.
+        return 0.0
+
+    def renew_ids(self) -> None:
+        """Replace the request ids that nobody knows yet. There must be one. This may change the message id."""
+        self.id = new_request_id()
+        self.frames = [self.id, *self.frames[1:]]
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         # The first frame is a bool, which is empty if it is false. A positive reply may have more frames after the
@@ -376,6 +394,13 @@ class BatchUpdateRequest(UpdateRequest):
     def request_ids(self) -> Sequence[bytes]:
         return self._request_ids
 
+    def renew_ids(self) -> None:
+        known_ids = self.known_ids or ()
+        self._request_ids = assign_ids([each if each in known_ids else None for each in self._request_ids])
+        *head, table, data = self.frames
+        payloads = [update.data for update in unpack(0, table, data)]
+        self.frames = [*head, *pack_updates(zip(self._request_ids, payloads, strict=True))]
+
     def new_single(self, secret: bytes, request_id: bytes, data: bytes) -> UpdateRequest:
         """Return the request for one of the updates, when the batch is split."""
         return UpdateRequest(secret, request_id, data)
@@ -383,7 +408,7 @@ class BatchUpdateRequest(UpdateRequest):
     def prepare(self, session: RequestContext, now: float) -> bool:
         if session.is_zmqraft and not self.has_gaps:
             return True
-        session.replace(self, self.unbatch(), now)
+        session.split(self, now)
         return False
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
@@ -391,7 +416,7 @@ class BatchUpdateRequest(UpdateRequest):
         is_rejected = not ok and value is ABSENT
         if is_rejected and not _decode_refusal(frames):
             # Some updates were duplicates or were rejected. Retry each on its own, to get its index or its error.
-            session.replace(self, self.unbatch(), now)
+            session.split(self, now)
         else:
             super().receive(frames, session, now)
 
@@ -408,6 +433,7 @@ class BatchUpdateRequest(UpdateRequest):
             single = self.new_single(secret, update.request_id, update.data)
             single.deadline = self.deadline
             single.sent_at = self.sent_at
+            single.known_ids = self.known_ids
             singles.append(single)
         return self.sink.split(singles)
 

@@ -22,7 +22,7 @@ Leader discovery: the session is IDLE until it has a request. It then probes one
 is the leader, it waits for the grace delay and starts over (PAUSED). Once it has found the leader, it sends all
 requests there (READY), until the leader times out or rejects them. A single-peer session is READY from its first
 request on, and reconnects to the same peer instead of searching. While the session is READY, `FailureDetector` decides
-on probes, polls, retransmissions and timeouts.
+on probes, polls, retransmissions and timeouts, and `UpdateOrder` decides which update is sent next.
 """
 
 from __future__ import annotations
@@ -31,13 +31,16 @@ import copy
 import enum
 import heapq
 import math
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import cast
 
 from zmqraft._logging import get_logger
 from zmqraft.client.session.failure_detector import Action, FailureDetector
 from zmqraft.client.session.leader_search import LeaderSearch
+from zmqraft.client.session.order import UpdateOrder
 from zmqraft.client.session.requests import (
     UNSENT,
     ClusterInfo,
@@ -45,10 +48,11 @@ from zmqraft.client.session.requests import (
     Request,
     RequestContext,
     SessionCounters,
+    UpdateRequest,
     cluster_info,
     decode_cluster_info,
 )
-from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
+from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, RESEND, UNSUPPORTED
 from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
@@ -75,6 +79,10 @@ _POLLED_PEERS_MAX = 5
 _POLL_ID = b"\x01"
 #: The number of frames in a refusal: message id, marker and reason. A peer can refuse a request of any type.
 _REFUSAL_FRAMES = 3
+#: Seconds after which a generated request id is renewed for its first transmission. An id has only whole seconds.
+_UNSENT_ID_AGE_MAX_S = 2.0
+#: The same while the socket accepts no messages. It is longer, because that renewal repeats, and restarts RPC timeouts.
+_BLOCKED_ID_AGE_MAX_S = 10.0
 #: The error to raise for each marker of a refusal.
 _REFUSALS = {DENIED: AccessDeniedError, UNSUPPORTED: NotSupportedError}
 
@@ -140,6 +148,7 @@ class ClientSession:
         members_interval_s: Interval of configuration requests if heartbeats are disabled. Unlike heartbeats, these
             requests never make an idle session connect.
         follows_leader: Whether to find the leader. If False, the session uses only its one seed peer.
+        guard_renewal: Calls a function that renews request ids, unless another thread is reading an id just now.
     """
 
     def __init__(
@@ -153,6 +162,7 @@ class ClientSession:
         heartbeat_s: float = 0.0,
         members_interval_s: float = math.inf,
         follows_leader: bool = True,
+        guard_renewal: Callable[[Callable[[], None]], None] = operator.call,
     ) -> None:
         #: Connection generation. Incremented whenever the driver must open a new connection to ``url``.
         self.link = 0
@@ -205,6 +215,10 @@ class ClientSession:
         self._started_count = 0
         #: The callers' requests by message id, in start order.
         self._requests: dict[bytes, Request] = {}
+        self._order = UpdateOrder()
+        self._guard_renewal = guard_renewal
+        #: The size limit of an update, in bytes, if the peer has reported one on the current connection.
+        self._data_size_max = math.inf
         #: The probe that awaits a reply, if any.
         self._probe: Request | None = None
         self._deadlines = _Deadlines()
@@ -244,11 +258,16 @@ class ClientSession:
 
     def start(self, request: Request, now: float) -> None:
         """Start a request. Its sink may be called from within this method."""
+        self._add(request, now)
+        self._send_updates(now)
+
+    def _add(self, request: Request, now: float) -> None:
+        """Accept a request. Send it if there is a leader, unless it is an update, which must wait for its turn."""
         if self.closed:
             request.sink.set_exception(copy.copy(self._close_error))
             return
         request.live = True
-        if not request.number:  # A request from `replace` already has the number of the request that it replaces.
+        if not request.number:  # A request from `split` already has the number of its batch.
             self._started_count += 1
             request.number = self._started_count
         if request.deadline < math.inf or self._idle_timeout_s < math.inf:
@@ -261,9 +280,11 @@ class ClientSession:
             request.frames[0] = request.id
         self._requests[request.id] = request
         request.on_start(self)
-        if self._phase is _LinkPhase.READY:
+        if isinstance(request, UpdateRequest):
+            self._order.unsent[request] = None
+        elif self._phase is _LinkPhase.READY:
             self._send_request(request, now)
-        elif self._phase is _LinkPhase.IDLE and self.may_connect:
+        if self._phase is _LinkPhase.IDLE and self.may_connect:
             self._search(now)
 
     def allow_connecting(self, now: float) -> None:
@@ -347,11 +368,15 @@ class ClientSession:
         latency_s = now - request.touched_at
         self.detector.on_message(latency_s, now)
         try:
-            request.receive(frames[1:], self, now)
+            if len(frames) > 1 and frames[1] == RESEND and isinstance(request, UpdateRequest):
+                self._on_resend(request, frames[1:], now)
+            else:
+                request.receive(frames[1:], self, now)
         except RemoteProtocolError:
             self.counters.malformed_replies += 1
         else:
             self.detector.on_reply(None if is_probe else request, latency_s, now)
+        self._send_updates(now)
 
     def on_connect(self, setup_s: float, now: float, *, is_reconnect: bool = False) -> None:
         """Record that the connection to ``url`` is established.
@@ -426,11 +451,12 @@ class ClientSession:
         if request is not None:
             self._sequence += 1
             request.sequence = self._sequence
+            request.known_ids = None
 
     def next_time(self) -> float | None:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
         if self._phase is _LinkPhase.READY:
-            earliest = self.detector.next_time()
+            earliest = min(self.detector.next_time(), self._order.next_time())
         elif self._phase is _LinkPhase.IDLE and self._needs_leader:
             earliest = -math.inf  # `tick` must start a search at once.
         else:
@@ -450,6 +476,8 @@ class ClientSession:
         if self.ready:
             while action := self.detector.next_action(now, is_probing=self._probe is not None):
                 self._act(action, now)
+            self._recall_aged_updates()
+            self._send_updates(now)
         elif self._phase is _LinkPhase.IDLE:
             if self._needs_leader and not self.closed:
                 self._search(now)
@@ -550,12 +578,21 @@ class ClientSession:
         if self._phase is _LinkPhase.READY:
             self._outbox.append((request, frames))
 
-    def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None:
-        """Remove a request without calling its sink, and start ``replacements`` in its place in the resend order."""
-        self.remove(request)
-        for replacement in replacements:
-            replacement.number = request.number
-            self.start(replacement, now)
+    def split(self, batch: UpdateRequest, now: float) -> None:
+        """Replace a batch with one request per update, without calling its sink. The updates keep their place."""
+        if not batch.live:
+            return  # Its remaining callers have cancelled.
+        if batch in self._order.sent:
+            self._rewind(self._order.sent[batch])
+            self._order.halve_window()
+        singles = batch.unbatch()
+        for single in singles:
+            single.number = batch.number
+            self._add(single, now)
+        # If an update repeats the id of a pending request, that request is sent for both.
+        parts = [self._requests[single.id] for single in singles if single.live]
+        self._order.split(batch, cast("list[UpdateRequest]", parts))
+        self.remove(batch)
 
     def resend(self, request: Request, now: float) -> None:
         """Send a request again, now or as soon as there is a leader."""
@@ -569,6 +606,77 @@ class ClientSession:
     def stop_waiting(self, request: Request) -> None:
         """Suspend the RPC timeout of a request."""
         self.detector.stop_waiting(request)
+
+    # --- the order of updates ---------------------------------------------------------------------------------------
+
+    def _send_updates(self, now: float) -> None:
+        """Send the updates whose turn has come."""
+        order = self._order
+        while order.unsent and self.ready and order.next_time() <= now:
+            self._send_update(next(iter(order.unsent)), now)
+
+    def _send_update(self, request: UpdateRequest, now: float) -> None:
+        if not request.is_batch and len(request.data) > self._data_size_max:
+            # The leader might drop the connection at each attempt, so that no later update would ever arrive.
+            reason = f"the update has {len(request.data)} bytes, but maxLogEntryDataSize is {self._data_size_max}"
+            request.is_resent = request.sent_at != 0
+            self.fail(request, NotSupportedError(reason))
+            return
+        if request.renewable_age_s() >= _UNSENT_ID_AGE_MAX_S:
+            self._guard_renewal(partial(self._renew_ids, request))
+        if not request.prepare(self, now):
+            # The request has ended, or it is committed and waits only for the local state machine.
+            self._order.remove(request)
+            return
+        ticket = self._order.take_ticket(request)
+        frames = [*request.frames, ticket] if self._sends_tickets else request.frames
+        self._queue_message(request, frames, now)
+
+    @property
+    def _sends_tickets(self) -> bool:
+        """Whether the peer may run zmqraft. A single-peer session does not ask, and zmq-raft ignores tickets."""
+        return self.is_zmqraft or not self.follows_leader
+
+    def _on_resend(self, request: UpdateRequest, frames: Sequence[bytes], now: float) -> None:
+        """Go back to the first update that the leader lacks, unless the reply is to an outdated transmission."""
+        _, number, last_taken = Protocols.RESEND.decode_response(frames)
+        if self._order.sent.get(request) != number:
+            return
+        self.counters.retransmits += 1
+        self._rewind(min(last_taken + 1, number))
+        self._order.halve_window()
+        self._order.pause_if_full(number, now)
+
+    def _retransmit(self, request: Request, now: float) -> None:
+        if not isinstance(request, UpdateRequest):
+            self._send_request(request, now)
+        elif request not in self._order.sent:
+            self.stop_waiting(request)  # It waits for its turn, but a late reply has restarted its timeout.
+        elif self._sends_tickets:
+            self._rewind(self._order.sent[request])
+        else:
+            self._send_request(request, now)
+
+    def _rewind(self, first_number: int) -> None:
+        """Take back the updates from the ticket ``first_number`` on, so that they are sent again."""
+        for request in self._order.rewind(first_number):
+            self.stop_waiting(request)
+        self._outbox = deque((owner, frames) for owner, frames in self._outbox if owner not in self._order.unsent)
+
+    def _recall_aged_updates(self) -> None:
+        """Take back the updates that the socket has not accepted for a long time, so that they get new ids."""
+        for request, _ in self._outbox:
+            if not isinstance(request, UpdateRequest):
+                continue
+            if request in self._order.sent and request.renewable_age_s() >= _BLOCKED_ID_AGE_MAX_S:
+                self._rewind(self._order.sent[request])
+                return
+
+    def _renew_ids(self, request: UpdateRequest) -> None:
+        if request.renewable_age_s():  # Another thread may just have shown the id to its caller.
+            del self._requests[request.id]
+            request.renew_ids()
+            self._requests[request.id] = request
 
     # --- request table ----------------------------------------------------------------------------------------------
 
@@ -584,12 +692,15 @@ class ClientSession:
 
     def _send_request(self, request: Request, now: float) -> None:
         if request.prepare(self, now):
-            request.sequence = UNSENT
-            request.is_resent = request.sent_at != 0
-            request.sent_at = now
-            self._outbox.append((request, request.frames))
-            self.detector.await_reply(request, now)
-            request.on_send(self)
+            self._queue_message(request, request.frames, now)
+
+    def _queue_message(self, request: Request, frames: list[bytes], now: float) -> None:
+        request.sequence = UNSENT
+        request.is_resent = request.sent_at != 0
+        request.sent_at = now
+        self._outbox.append((request, frames))
+        self.detector.await_reply(request, now)
+        request.on_send(self)
 
     def _end(self, request: Request) -> list[Request]:
         """Remove a request and its duplicates, and return all of them."""
@@ -616,6 +727,8 @@ class ClientSession:
             self._promote_duplicate(request, request.duplicates)
             return
         del self._requests[request.id]
+        if isinstance(request, UpdateRequest):
+            self._order.remove(request)
         self.detector.stop_waiting(request)
         request.on_remove(self)
 
@@ -629,6 +742,8 @@ class ClientSession:
         successor.is_resent = request.is_resent
         self._requests[request.id] = successor
         self.detector.replace(request, successor)
+        if isinstance(request, UpdateRequest):
+            self._order.substitute(request, cast(UpdateRequest, successor))
         outbox: deque[tuple[Request | None, list[bytes]]] = deque()
         for owner, frames in self._outbox:
             outbox.append((successor if owner is request else owner, frames))
@@ -655,6 +770,8 @@ class ClientSession:
         self.link_cluster_id = None
         self.detector.reset()
         self._outbox.clear()
+        self._order.rewind(first_number=0)
+        self._data_size_max = math.inf
         self._probe = None
         self._sequence = 0
         self.poll_urls = ()
@@ -737,8 +854,10 @@ class ClientSession:
         self.link_cluster_id = info.cluster_id
         # Only zmqraft peers send the cluster id field. Until the first commit, the field is present but empty, which
         # ``info`` does not distinguish from a missing field.
-        _, _, _, cluster_id_field, *_ = fields
+        _, _, _, cluster_id_field, size_max, *_ = fields
         self.is_zmqraft = cluster_id_field is not None
+        if isinstance(size_max, int):
+            self._data_size_max = size_max
         if info.is_leader:
             self.cluster_id = self.cluster_id or info.cluster_id
             self._leader_id = info.leader_id
@@ -794,7 +913,10 @@ class ClientSession:
         if self.follows_leader:
             self.counters.leaders += 1
         for request in sorted(self._requests.values(), key=lambda request: request.number):
-            self._send_request(request, now)
+            if isinstance(request, UpdateRequest):
+                self._send_updates(now)
+            else:
+                self._send_request(request, now)
 
     def _act(self, action: Action, now: float) -> None:
         """Carry out a decision of the failure detector."""
@@ -810,7 +932,7 @@ class ClientSession:
             self._poll = [_POLL_ID, *frames]
         elif action is Action.RETRANSMIT:
             self.counters.retransmits += 1
-            self._send_request(self.detector.oldest, now)
+            self._retransmit(self.detector.oldest, now)
         else:  # Action.DISCONNECT
             if not self.follows_leader:
                 self.problem = self.diagnose()

@@ -14,6 +14,8 @@ cdef enum:
     HELD_FRAMES_MAX = 11
     # The base-2 logarithm of the capacity of the cache of authenticated connections.
     SEEN_BITS = 14
+    # The size of the hash table of tickets. It is a power of two, and at most half of the slots are used.
+    TICKET_SLOTS = 16384
     #: libzmq creates identities of 5 bytes. Identities above this size are kept as Python objects.
     IDENTITY_SIZE_MAX = 18
 
@@ -24,6 +26,12 @@ cdef struct Route:
     uint8_t request_id[12]
     uint16_t result_count  # 0: the client wants only the index
     uint32_t size
+
+# The last ticket that the leader has taken from one connection. The number is 0 in an empty slot.
+cdef struct LastTicket:
+    uint32_t connection_hash
+    uint64_t client_id
+    uint64_t number
 
 # 48 bytes. A reply to `route`: the index, or "accepted" if the index is 0.
 cdef struct Acknowledgement:
@@ -131,16 +139,17 @@ cdef class RequestReader:
     cdef Py_ssize_t _unauthenticated_count
     # The key most recently authorized for updates in the current `drain`.
     cdef bytes _writer
+    # An open-addressing hash table, by connection, and the number of its used slots.
+    cdef LastTicket _tickets[TICKET_SLOTS]
+    cdef Py_ssize_t _ticket_count
 
     # Changes the bounds that `open` has set.
     cdef void set_limits(
         self, double after_seconds, double before_seconds, Py_ssize_t count_max, Py_ssize_t size_max
     ) noexcept nogil
-    # Consumes an update if it is certainly new and within the limits. Returns whether it was.
-    cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil
-    # Consumes the certainly new updates in the six frames of a batch, and returns whether all were consumed. With
-    # `stops_early`, it stops at the first update that it cannot consume.
-    cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil
+    # Consumes the updates of a message that are certainly new, in turn and within the limits. Returns whether all were
+    # consumed. With `stops_early` or a ticket, it stops at the first update that it cannot consume.
+    cdef bint offer_message(self, const Span *frames, Py_ssize_t count, bint stops_early) except -1 nogil
     # Adds an entry without a request id or a client, and returns its index.
     cdef int64_t add_local(self, Span data) except -1 nogil
     # Empties `batch`. The next update gets `first_index`.
@@ -158,6 +167,13 @@ cdef class RequestReader:
     cdef int _add(
         self, Span identity, Span message_id, Span request_id, Span data, uint16_t result_count
     ) except -1 nogil
+    cdef bint _offer_in_turn(self, const Span *frames, Span ticket, bint is_batch) except -1 nogil
+    cdef bint _offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil
+    cdef bint _offer_many(self, const Span *frames, bint stops_early) except -1 nogil
+    cdef LastTicket *_ticket_slot(self, uint32_t connection_hash) noexcept nogil
+    cdef uint64_t _last_ticket(self, Span identity, uint64_t client_id) noexcept nogil
+    cdef void _record_ticket(self, Span identity, uint64_t client_id, uint64_t number) noexcept nogil
+    cdef void _forget_tickets(self) noexcept nogil
     cdef bint _has_room_for(self, Span data) noexcept nogil
     cdef int _read_head(self, void *handle, zmqraft_msg_t *parts, bint *more) except -1
     cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1
@@ -166,5 +182,5 @@ cdef class RequestReader:
     cdef int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1
     cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1
     cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept
-    cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1
+    cdef bint _take_update(self, zmqraft_msg_t *parts, int count) except -1
     cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max)

@@ -49,6 +49,8 @@ _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
 _SKIPPED_FRAMES_MAX = 16 * 1024
 #: Capacity of the cache of authenticated connections.
 _SEEN_MAX = 16384
+#: The number of connections whose last ticket is remembered.
+_TICKETS_MAX = 8192
 _encode = Protocols.REQUEST_UPDATE.encode_response
 #: The interim reply to an update that is not applied yet.
 _ACCEPTED = _encode(True)
@@ -189,6 +191,8 @@ class RequestReader:
         self._waiting = waiting
         self._builder = BatchBuilder()
         self._ids: dict[bytes, int] = {}
+        # The client id and the number of the last ticket, by connection. A client that invents ids uses only one item.
+        self._tickets: dict[bytes, tuple[int, int]] = {}
         self._term = 0
         self._first_index = 1
         #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
@@ -228,12 +232,26 @@ class RequestReader:
         """
         if (term, first_index) != (self._term, self._first_index):
             self.close()
+        if term != self._term:
+            self._tickets.clear()
         self._term = term
         self._first_index = first_index
 
     def close(self) -> None:
         """Stop collecting updates, and drop those that `take` has not returned yet."""
-        self.take()
+        if self.take() is not None:
+            self._tickets.clear()
+
+    def last_ticket(self, identity: bytes, client_id: int) -> int:
+        """Return the number of the last ticket that this term has taken from a client's connection, or 0."""
+        stored_id, number = self._tickets.get(identity, (0, 0))
+        return number if stored_id == client_id else 0
+
+    def record_ticket(self, identity: bytes, client_id: int, number: int) -> None:
+        """Set `last_ticket`. If too many connections have one, forget the others, which only makes them resend."""
+        if identity not in self._tickets and len(self._tickets) >= _TICKETS_MAX:
+            self._tickets.clear()
+        self._tickets[identity] = (client_id, number)
 
     def find(self, request_id: bytes) -> int | None:
         """Return the index of an update in the current batch, or None."""

@@ -8,6 +8,7 @@ Terms:
 - Each update has a *request id*, which begins with a timestamp. The log's request index remembers recent ids, so that a
   retry is not applied twice. Old ids are *evicted* from it.
 - ``identity`` is the socket identity of a client's connection, to which the reply goes. `LOCAL_IDENTITY` gets no reply.
+- A *ticket* names the message that an update must follow; see docs/protocol.md, "Order of updates".
 - An *exclusive* state machine is the only writer of its log, so its peer refuses updates from clients.
 - The *commit loop* is compiled code that handles the common requests in place of this module in a steady cluster.
 """
@@ -27,7 +28,7 @@ from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.raft import Raft
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, Protocols, request_id_seconds
-from zmqraft.protocol.packing import unpack
+from zmqraft.protocol.packing import Ticket, decode_ticket, unpack
 from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
@@ -226,28 +227,50 @@ class ClientRequests:
     def _request_update(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         data: bytes
         _, _, data = Protocols.REQUEST_UPDATE.decode_request(frames)
-        self._update(identity, request_id, data, result_count=0)
+        self._update(identity, request_id, data, result_count=0, ticket=decode_ticket(frames[3:]))
 
-    def _update(self, identity: bytes, request_id: bytes, data: bytes, result_count: int) -> None:
+    def _update(
+        self, identity: bytes, request_id: bytes, data: bytes, result_count: int, ticket: Ticket | None
+    ) -> None:
         """Handle a single update. ``result_count`` is 1 if the client wants the state machine's result, else 0."""
         check_request_id(request_id)
         if not 0 < len(data) <= self._settings.max_log_entry_data_size:
-            raise RemoteProtocolError(
-                f"an update must have 1 to {self._settings.max_log_entry_data_size} bytes, not {len(data)}"
-            )
-        if not self._raft.is_leader:
+            self._refuse_size(identity, request_id, len(data), ticket)
+        elif not self._raft.is_leader:
             self._redirect(identity, request_id, count=1)
         elif (index := self._find_request(request_id)) is not None:
             self._await_entry(identity, request_id, index, result_count)
+            if self._is_in_turn(identity, ticket):
+                self._record_ticket(identity, ticket)
         elif result_count and not self.has_state and self._check_time(request_id):
             # The refusal promises that the update has no effect. Until this leader has committed an entry, an earlier
             # leader's copy of the update may still be committed (§5.4.2), so the client must retry.
             if self._raft.has_committed_in_term:
                 self.refuse_without_state(identity, request_id)
         else:
+            self._new_update(identity, request_id, data, result_count, ticket)
+
+    def _new_update(
+        self, identity: bytes, request_id: bytes, data: bytes, result_count: int, ticket: Ticket | None
+    ) -> None:
+        """Append, reject or drop a single update that is not in the log."""
+        if (rejection := self._rejection(request_id)) is not None:
+            self._reply(identity, request_id, rejection)
+        elif self._is_in_turn(identity, ticket) and self._check_room(identity):
             index = self._add_update(identity, request_id, data, reply_to=identity)
-            if index is not None and result_count:
+            self._record_ticket(identity, ticket)
+            if result_count:
                 self._waiting.add(index, identity, request_id, size=0, result_count=result_count)
+        elif ticket is not None:
+            self._request_resend(identity, request_id, ticket)
+
+    def _refuse_size(self, identity: bytes, request_id: bytes, size: int, ticket: Ticket | None) -> None:
+        size_max = self._settings.max_log_entry_data_size
+        reason = f"an update must have 1 to {size_max} bytes (maxLogEntryDataSize), not {size}"
+        if ticket is None:
+            raise RemoteProtocolError(reason)
+        # Without a reply, the client's later updates would wait for this one forever.
+        self._reply(identity, request_id, [constants.UNSUPPORTED, reason.encode()])
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a batch of updates like individual updates, but with a single reply.
@@ -263,19 +286,18 @@ class ClientRequests:
                 raise RemoteProtocolError(f"an update cannot have type {update.type} and term {update.term}")
         ids = [update.request_id for update in updates]
         result_count = len(updates) if frames[0] == constants.APPLY else 0
+        ticket = decode_ticket(frames[4:])
         if result_count and ids == [message_id]:
             # An Apply with a single update gets the detailed rejections of a RequestUpdate.
-            self._update(identity, message_id, updates.entry(0).data, result_count)
+            self._update(identity, message_id, updates.entry(0).data, result_count, ticket)
             return
         if not self._raft.is_leader:
             self._redirect(identity, message_id, len(updates))
             return
-        is_supported = self.has_state or not result_count
-        for update in updates:
-            is_small = len(update.data) <= self._settings.max_log_entry_data_size
-            if is_supported and is_small and self._find_request(update.request_id) is None:
-                # The update gets no reply of its own. If it is rejected, the check below fails the batch.
-                self._add_update(identity, update.request_id, update.data, reply_to=LOCAL_IDENTITY)
+        if ticket is not None and not self._may_take_batch(identity, ids, ticket):
+            self._request_resend(identity, message_id, ticket)
+            return
+        self._add_batch(identity, updates, ticket, is_supported=self.has_state or not result_count)
         last = self._find_request(ids[-1]) or 0
         # The reply carries only the last index, so it is valid only if all updates have consecutive indexes.
         indexes = [*map(self._find_request, ids)]
@@ -287,6 +309,42 @@ class ClientRequests:
             self._waiting.add(last, identity, message_id, size=0, result_count=result_count)
         else:
             self._await_entry(identity, message_id, last, result_count)
+
+    def _may_take_batch(self, identity: bytes, request_ids: list[bytes], ticket: Ticket) -> bool:
+        if not self._is_in_turn(identity, ticket):
+            return False
+        is_retry = all(map(self._find_request, request_ids))
+        return is_retry or self._check_room(identity)
+
+    def _add_batch(self, identity: bytes, updates: EntryBatch, ticket: Ticket | None, *, is_supported: bool) -> None:
+        """Add the new updates of a batch, without replies. With a ticket, stop at the first that cannot be added."""
+        # A batch with a ticket has passed its client's quota as a whole, so that the client need not split it.
+        quota_owner = identity if ticket is None else LOCAL_IDENTITY
+        for update in updates:
+            if self._find_request(update.request_id) is not None:
+                continue
+            is_small = len(update.data) <= self._settings.max_log_entry_data_size
+            is_valid = is_supported and is_small and self._rejection(update.request_id) is None
+            if is_valid and self._check_room(quota_owner):
+                self._add_update(identity, update.request_id, update.data, reply_to=LOCAL_IDENTITY)
+            elif ticket is not None:
+                return
+        self._record_ticket(identity, ticket)
+
+    def _is_in_turn(self, identity: bytes, ticket: Ticket | None) -> bool:
+        """Return whether this leader has all updates that a message must follow, and no later transmission."""
+        if ticket is None:
+            return True
+        self.open_reader()  # This forgets the tickets of earlier terms.
+        return ticket.previous <= self.reader.last_ticket(identity, ticket.client_id) < ticket.number
+
+    def _record_ticket(self, identity: bytes, ticket: Ticket | None) -> None:
+        if ticket is not None:
+            self.reader.record_ticket(identity, ticket.client_id, ticket.number)
+
+    def _request_resend(self, identity: bytes, message_id: bytes, ticket: Ticket) -> None:
+        last_taken = self.reader.last_ticket(identity, ticket.client_id)
+        self._reply(identity, message_id, Protocols.RESEND.encode_response(constants.RESEND, ticket.number, last_taken))
 
     def _refuse_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Permanently reject an update or a batch of updates, because the state machine is exclusive."""
@@ -335,30 +393,37 @@ class ClientRequests:
         self._due.clear()
         return due
 
-    def _add_update(self, client: bytes, request_id: bytes, data: bytes, reply_to: bytes) -> int | None:
-        """Add a new update and return its index, or reject or drop it and return None.
-
-        The update counts against the quota of ``client``. Both ``client`` and ``reply_to`` are socket identities.
-        """
+    def _rejection(self, request_id: bytes) -> list[bytes] | None:
+        """If a new update's id is out of range or the disk is full, count that, and return the reply."""
         # The fields of a response are (accepted, leader id or index, reason).
         encode = Protocols.REQUEST_UPDATE.encode_response
         if not self._check_time(request_id):
             self.rejected[_WRONG_TIME] += 1
-            self._reply(reply_to, request_id, encode(False))
-        elif self.rejection_reason is not None:
+            return encode(False)
+        if self.rejection_reason is not None:
             self.rejected[_NO_SPACE] += 1
-            self._reply(reply_to, request_id, encode(False, None, self.rejection_reason))
-        elif (limit := self._reached_limit(client)) is not None:
-            self._dropped[limit] += 1
-        else:
-            is_overloaded = self._is_overloaded
-            self.open_reader()
-            self.reader.add(reply_to, request_id, data)
-            index = self.reader.find(request_id) or 0
-            if is_overloaded:
-                self._quotas.add(index, client, len(data))
-            return index
+            return encode(False, None, self.rejection_reason)
         return None
+
+    def _check_room(self, identity: bytes) -> bool:
+        """Return whether there is room for another update from a client. If not, count a dropped message."""
+        limit = self._reached_limit(identity)
+        if limit is not None:
+            self._dropped[limit] += 1
+        return limit is None
+
+    def _add_update(self, client: bytes, request_id: bytes, data: bytes, reply_to: bytes) -> int:
+        """Add a new update and return its index.
+
+        The update counts against the quota of ``client``. Both ``client`` and ``reply_to`` are socket identities.
+        """
+        is_overloaded = self._is_overloaded
+        self.open_reader()
+        self.reader.add(reply_to, request_id, data)
+        index = self.reader.find(request_id) or 0
+        if is_overloaded:
+            self._quotas.add(index, client, len(data))
+        return index
 
     def append_local(self, payloads: Sequence[bytes]) -> int | None:
         """Add all payloads to the leader's current batch and return the last index, or add none and return None."""
@@ -689,6 +754,8 @@ class ClientRequests:
         # zmq-raft omits `is_peer`. zmqraft clients send False and also get the cluster id. Peers get still more fields.
         if is_peer is not None:
             values.append(self.identities.bound_cluster_id)
+        if is_peer is False:
+            values.append(self._settings.max_log_entry_data_size)
         if is_peer and raft.is_configuration_known:
             values += [raft.configuration.to_value(), raft.configurations.current_index, raft.commit_index]
         self._reply(identity, message_id, Protocols.REQUEST_CONFIGURATION.encode_response(*values))
