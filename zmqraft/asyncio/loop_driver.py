@@ -13,7 +13,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+import types
+from collections import deque
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import Context
 from typing import Any, TypeVar
 
 import zmq
@@ -21,7 +24,7 @@ import zmq
 from zmqraft._logging import running_loop
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.requester import RequestFutureBase
+from zmqraft.client.io.requester import CallQueue, RequestFutureBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
@@ -29,6 +32,8 @@ from zmqraft.errors import ClosedError, ConfigurationError
 _ROUNDS_MAX = 4
 #: How often a caller in another event loop checks that the driver's loop still runs, in seconds.
 _LOOP_CHECK_INTERVAL_S = 0.1
+#: The value of a call that has no outcome yet.
+_PENDING = object()
 
 _T = TypeVar("_T")
 
@@ -55,6 +60,78 @@ class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
             return False
         self.cancel_request()
         return True
+
+
+class _Waiter(RequestFutureBase):
+    """The part of a future that one waiting task needs; see `asyncio.isfuture`.
+
+    A real future schedules a callback of the event loop for its task, which is the largest cost of a call. The waiters
+    of a batch share one callback.
+    """
+
+    __slots__ = ("_asyncio_future_blocking", "_driver", "_error", "context", "own_id", "owner", "value", "wake_task")
+
+    def __init__(self, driver: LoopDriver) -> None:
+        self._asyncio_future_blocking = True
+        self._driver = driver
+        self._error: BaseException | None = None
+        self.own_id = None
+        self.value: object = _PENDING
+        #: Continues the task. None until the task has suspended.
+        self.wake_task: Any = None
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        return self._driver.loop
+
+    def add_done_callback(self, callback: Callable[[_Waiter], object], *, context: Context) -> None:
+        self.wake_task = callback
+        self.context = context
+
+    def done(self) -> bool:
+        return self.value is not _PENDING
+
+    def result(self) -> object:
+        if self._error is None:
+            return self.value
+        try:
+            raise self._error
+        finally:
+            self._error = None  # The traceback refers to this object, which would be a reference cycle.
+
+    def set_result(self, value: object) -> None:
+        self.value = value
+        if self.wake_task is None:
+            return
+        driver = self._driver
+        if not driver.finished:
+            driver.loop.call_soon(driver.resume_tasks)
+        driver.finished.append(self)
+
+    def set_exception(self, error: BaseException) -> None:
+        self._error = error
+        self.set_result(None)
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        if self.done():
+            return False
+        self.set_exception(asyncio.CancelledError() if msg is None else asyncio.CancelledError(msg))
+        self.cancel_request()
+        return True
+
+
+@types.coroutine
+def call_result(
+    queue: CallQueue, data: object, request_id: bytes | None, timeout: float | None
+) -> Generator[Any, None, Any]:
+    """Make a call, and wait for its result. This is faster than awaiting the future of `CallQueue.submit`."""
+    driver: Any = queue.driver
+    waiter = _Waiter(driver)
+    if request_id or not queue.put_seated(data, timeout, waiter):
+        yield from queue.submit(data, request_id, timeout, waiter).__await__()
+    if waiter.value is not _PENDING:
+        return waiter.result()
+    yield waiter  # The task calls `result` before it continues, and raises any error here.
+    return waiter.value
 
 
 class LoopSignal:
@@ -127,6 +204,8 @@ class LoopDriver(Driver):
         self._closed = False
         # Commands deferred to the next iteration.
         self._commands: list[Command] = []
+        #: The calls whose tasks must continue. While there are any, `resume_tasks` is scheduled.
+        self.finished: deque[_Waiter] = deque()
         self.wake()
 
     def now(self) -> float:
@@ -211,6 +290,20 @@ class LoopDriver(Driver):
 
     def new_future(self) -> RequestFuture:
         return RequestFuture(loop=self.loop)  # passing the loop avoids a lookup per future
+
+    def resume_tasks(self) -> None:
+        """Continue the tasks of the finished calls."""
+        finished = self.finished
+        self.finished = deque()
+        try:
+            while finished:
+                waiter = finished.popleft()
+                waiter.context.run(waiter.wake_task, waiter)
+        finally:
+            # A task passes KeyboardInterrupt and SystemExit on, and the loop may run again afterward.
+            if finished:
+                self.finished = finished + self.finished
+                self.loop.call_soon(self.resume_tasks)
 
     def new_signal(self) -> LoopSignal:
         return LoopSignal(self.loop)

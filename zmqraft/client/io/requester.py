@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import compress, groupby, repeat
+from itertools import compress, groupby
 from operator import attrgetter
 from typing import Any, Final
 
@@ -38,6 +39,8 @@ _RELEASED: Final[Any] = None
 
 _owner_of: Final = attrgetter("owner")
 _requesters: Final[weakref.WeakValueDictionary[int, Requester]] = weakref.WeakValueDictionary()
+#: Keeps a driver from renewing a request id while another thread reads it for an error message.
+_ids_lock: Final = threading.RLock()
 
 
 def open_requesters() -> list[Requester]:
@@ -57,7 +60,17 @@ def new_session(urls: Urls, options: ClientOptions, *, follows_leader: bool) -> 
         heartbeat_s=options.heartbeat_interval,
         members_interval_s=_MEMBERS_INTERVAL_S if follows_leader else math.inf,
         follows_leader=follows_leader,
+        guard_renewal=_renew_unless_read,
     )
+
+
+def _renew_unless_read(renew: Callable[[], None]) -> None:
+    # A driver must never wait for a caller, whom a signal handler may have interrupted.
+    if _ids_lock.acquire(blocking=False):
+        try:
+            renew()
+        finally:
+            _ids_lock.release()
 
 
 class Requester:
@@ -165,14 +178,14 @@ class CallQueue(UpdateQueue):
         future = future or self.driver.new_future()
         future.own_id = request_id
         try:
-            if not self._put_seated(data, timeout, future):
+            if not self.put_seated(data, timeout, future):
                 await self._put_unseated(data, timeout, future)
         except Exception as error:
             attach_request_id(error, request_id)
             raise
         return future
 
-    def _put_seated(self, data: Any, timeout: float | None, future: RequestFutureBase) -> bool:
+    def put_seated(self, data: Any, timeout: float | None, future: RequestFutureBase) -> bool:
         """Queue a call if it can take a seat, and return whether so."""
         valid_timeout, seconds = self._valid_timeout
         if not self._seats or self._blocked or timeout != valid_timeout:
@@ -245,7 +258,7 @@ class CallQueue(UpdateQueue):
         own_ids, payloads, futures, deadline = batch
         requester = self._requester
         sizes = [*map(len, payloads)]
-        reserved_size = sum(map(max, sizes, repeat(_SEAT_SIZE)))
+        reserved_size = sum([size if size > _SEAT_SIZE else _SEAT_SIZE for size in sizes])  # `max` is much slower.
         # A call that was cancelled while it was queued has no owner.
         owners = [*map(_owner_of, futures)]
         if not all(owners):
@@ -258,6 +271,7 @@ class CallQueue(UpdateQueue):
             part = slice(stop, stop + len([*run]))
             stop = part.stop
             request = queue._new_request(own_ids[part], payloads[part])
+            request.known_ids = set(own_ids[part])
             request.deadline = deadline
             request.sink = _Callers(requester, request, futures[part], sizes[part])
             requester.session.start(request, now)
@@ -343,10 +357,15 @@ class _Callers:
         return pending
 
     def request_id_of(self, future: RequestFutureBase) -> bytes | None:
-        """Return the request id of a future's update, or None if it has none or is done. Thread-safe."""
+        """Return the request id of a future's update, which is final from now on, or None. Thread-safe."""
         request = self._request
-        request_ids = () if request is _RELEASED else request.request_ids
-        return dict(zip(self._futures[:], request_ids, strict=False)).get(future)
+        if request is _RELEASED:
+            return None
+        with _ids_lock:
+            request_id = dict(zip(self._futures[:], request.request_ids, strict=False)).get(future)
+            if (known_ids := request.known_ids) is not None:
+                known_ids.add(request_id)
+        return request_id
 
     def drop(self, future: RequestFutureBase) -> None:
         """Handle a cancellation. The request continues until all of its callers have cancelled."""
