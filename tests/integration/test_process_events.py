@@ -165,7 +165,7 @@ def interrupt(call: Callable[[], object], number: int, handler: Callable[[], obj
 @each(BLOCKING)
 def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It works, or is refused."""
-    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.05)
+    monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.05)
     monkeypatch.setattr(io_thread, "SIGNAL_CHECK_INTERVAL_S", 0.05)
     guest, errors = open_guest(name), []
 
@@ -183,7 +183,7 @@ def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyte
 
 @each(BLOCKING)
 def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.2)
+    monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.2)
     for number in itertools.count():
         guest = open_guest(name)
         if not interrupt(guest.call, number, guest.close):
@@ -274,7 +274,7 @@ def test_future_is_not_left_locked_after_signal_handler_has_raised(method: str) 
 def test_close_returns_while_interrupted_code_holds_a_future(
     open_guest: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.01)
+    monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.01)
     guest, future = open_guest("ZmqRaft"), io_thread.RequestFuture[None]()
     driver = local_updates_of(guest.subject).client(io_thread.IoThread).driver
     with future._condition:
@@ -285,7 +285,7 @@ def test_close_returns_while_interrupted_code_holds_a_future(
 
 
 def test_close_gives_up_only_in_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.001)
+    monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.001)
     may_end = threading.Event()
     (thread := threading.Thread(target=may_end.wait, args=[WAIT_TIMEOUT_S])).start()
     before = signal.signal(signal.SIGUSR1, lambda *_: io_thread.join(thread))

@@ -111,14 +111,18 @@ class SteadyCluster(contextlib.ExitStack):
             self.peers[settings.id].close()
         if machine is not None:
             factories["state_machine"] = lambda _: machine
-        peer = self.enter_context(build_peer(steady(settings), **factories))
+        peer = build_peer(steady(settings), **factories)
+        self.callback(peer.close)  # No flush, because a test may end without a quorum.
+        peer.start()
         self.peers[peer.id] = peer
         return peer
 
     def client(self, keys: Path | None = None) -> ZmqRaftClient:
         """Return a new client of the peers that have been started."""
         urls = [peer.url for peer in self.peers.values()]
-        return self.enter_context(ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S))
+        client = ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S)
+        self.callback(client.close)
+        return client
 
     def leader(self) -> ZmqRaft:
         """Wait until all running peers follow the same leader, and return it."""

@@ -175,7 +175,8 @@ class ProcessCluster(contextlib.ExitStack):
     def client(self) -> ZmqRaftClient:
         """Return a client that is closed with the cluster."""
         client = ZmqRaftClient(self.endpoints, secret=SECRET, keys=self._client_key, timeout=2 * WAIT_TIMEOUT_S)
-        return self.enter_context(client)
+        self.callback(client.close)  # No flush, because a test may end without a quorum.
+        return client
 
     def peer_client(self, peer_id: str) -> ZmqRaftPeerClient:
         return ZmqRaftPeerClient(self.urls[peer_id], secret=SECRET, keys=self._client_key, timeout=WAIT_TIMEOUT_S)
@@ -248,7 +249,7 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         try:
-            with ZmqRaftClient(self._urls, secret=SECRET) as client:
+            with contextlib.closing(ZmqRaftClient(self._urls, secret=SECRET)) as client:
                 while not self._stopping.is_set():
                     data = (b"%d:%d " % (self._number, len(self.acknowledged))).ljust(self._size, b".")
                     ids = [new_request_id() for _ in range(self._batch)]

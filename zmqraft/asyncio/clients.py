@@ -7,7 +7,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
 from typing import Any, Self, cast
 
-from zmqraft.asyncio.loop_driver import LoopDriver
+from zmqraft.asyncio.loop_driver import LoopDriver, call_result
+from zmqraft.asyncio.submissions import SubmittedFuture, flush_in_loop
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io.base import (
     ClusterClientBase,
@@ -52,9 +53,10 @@ class ZmqProtocolSocket(LogClientBase):
     async def close(self) -> None:
         """Close the sockets immediately. Idempotent.
 
-        Pending requests fail with `~zmqraft.errors.ClosedError`.
+        Pending requests fail with `~zmqraft.errors.ClosedError`, and a warning counts the submitted updates among them.
+        To wait for those updates, await `~ZmqRaftClient.flush` first, as an ``async with`` block does.
         """
-        await self._driver.close_with(self._requester.close)
+        await self._driver.close_with(self._close)
 
     async def request(
         self,
@@ -89,8 +91,12 @@ class ZmqProtocolSocket(LogClientBase):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *error: object) -> None:
-        await self.close()
+    async def __aexit__(self, error_type: object = None, *_: object) -> None:
+        try:
+            if error_type is None and not self.closed and self._driver.loop.is_running():
+                await flush_in_loop(self._submissions, is_exit=True)
+        finally:
+            await self.close()
 
 
 class RaftRequests(ZmqProtocolSocket):
@@ -107,9 +113,7 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry.
         """
-        # The inner await waits for in-flight capacity, and the outer one for the reply. If the future were in a
-        # variable, a failure would create a reference cycle through its traceback.
-        index: int = await (await self._updates.submit(data, request_id, timeout))
+        index: int = await call_result(self._updates, data, request_id, timeout)
         return index
 
     async def submit_update(
@@ -120,9 +124,19 @@ class RaftRequests(ZmqProtocolSocket):
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.submit_update`.
 
         Returns:
-            A future of the log index. As with any future, asyncio logs an exception that is never retrieved.
+            A future of the log index.
         """
-        return cast("asyncio.Future[int]", await self._updates.submit(data, request_id, timeout))
+        future: asyncio.Future[int] = await self._updates.submit(data, request_id, timeout)
+        return self._submissions.track(future, SubmittedFuture)
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """Wait for the updates that `submit_update` and ``submit`` have accepted before this call, in any task.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftClient.flush`. If the call is cancelled, the updates
+        continue.
+        """
+        self._driver.check()
+        await flush_in_loop(self._submissions, timeout)
 
     def request_updates(
         self,
@@ -274,8 +288,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        # Wait for in-flight capacity, and then for the reply; see `request_update`.
-        result: bytes | None = await (await self._applies.submit(data, request_id, timeout))
+        result: bytes | None = await call_result(self._applies, data, request_id, timeout)
         return result
 
     async def submit(
@@ -288,7 +301,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result.
         """
-        return cast("asyncio.Future[bytes | None]", await self._applies.submit(data, request_id, timeout))
+        future: asyncio.Future[bytes | None] = await self._applies.submit(data, request_id, timeout)
+        return self._submissions.track(future, SubmittedFuture)
 
     async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine, and return its result.
@@ -298,8 +312,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        # Wait for in-flight capacity, and then for the reply; see `request_update`.
-        result: bytes | None = await (await self._queries.submit(data, request_id=None, timeout=timeout))
+        result: bytes | None = await call_result(self._queries, data, request_id=None, timeout=timeout)
         return result
 
     async def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:

@@ -157,9 +157,10 @@ class ZmqProtocolSocket(LogClientBase):
     def close(self) -> None:
         """Stop the I/O thread and close the sockets. Idempotent.
 
-        Pending requests fail with `~zmqraft.errors.ClosedError`.
+        Pending requests fail with `~zmqraft.errors.ClosedError`, and a warning counts the submitted updates among them.
+        To wait for those updates, call `~ZmqRaftClient.flush` first, as a ``with`` block does.
         """
-        self._requester.close()
+        self._close()
 
     def request(
         self,
@@ -231,8 +232,12 @@ class ZmqProtocolSocket(LogClientBase):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *error: object) -> None:
-        self.close()
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        try:
+            if error_type is None and not self.closed and self._driver.can_wait():
+                self._submissions.flush_blocking(is_exit=True)
+        finally:
+            self.close()
 
 
 class RaftRequests(ZmqProtocolSocket):
@@ -264,17 +269,19 @@ class RaftRequests(ZmqProtocolSocket):
             ClosedError: The client is closed.
         """
         self._check_can_wait(request_id)
-        return result_or_cancel(self.submit_update(data, request_id=request_id, timeout=timeout))
+        return cast(int, result_or_cancel(run(self._updates.submit(data, request_id, timeout))))
 
     def submit_update(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
     ) -> Future[int]:
         """Send an update without waiting for it to commit.
 
-        Updates are sent in submission order, but may commit in another: an overloaded leader drops some, which are
-        retried later. This call blocks only while ``in_flight_max`` updates or 64 MiB are in flight. Cancelling the
-        future stops retries, but the update may still be committed. Callbacks of the future run in the I/O thread and
-        must not block.
+        Updates are committed in the order of the calls; see docs/log-layer.md, "Order of updates". To wait for all of
+        them, call `flush`.
+
+        This call blocks only while ``in_flight_max`` updates or 64 MiB are in flight. Cancelling the future stops
+        retries, but the update may still be committed. Callbacks of the future run in the I/O thread and must not
+        block.
 
         Args:
             data: The payload of the entry.
@@ -289,7 +296,25 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
-        return cast("Future[int]", run(self._updates.submit(data, request_id, timeout)))
+        future: Future[int] = run(self._updates.submit(data, request_id, timeout))
+        return self._submissions.track(future)
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Wait for the updates that `submit_update` and ``submit`` have accepted before this call, in any thread.
+
+        A ``with`` block that ends without an exception also flushes, but gives up if no update finishes for 10 seconds.
+
+        Args:
+            timeout: The time limit in seconds, or None for no limit.
+
+        Raises:
+            ZmqRaftError: An update has failed, and nobody has retrieved the error from its future. If several have
+                failed, one error stands for all. It is raised only once. A cancellation is not a failure.
+            RequestTimeoutError: The timeout expired. The updates continue.
+            RuntimeError: The caller is a callback, or a signal handler that has waited for 3 seconds.
+        """
+        self._driver.check_can_wait()
+        self._submissions.flush_blocking(timeout)
 
     def request_updates(
         self,
@@ -302,11 +327,14 @@ class RaftRequests(ZmqProtocolSocket):
 
         ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. While
         ``updates`` blocks, no indexes are returned; use `submit_update` for a slow producer. After a failover, the
-        updates in flight are retried with the same ids. They may commit in another order; see `submit_update`.
+        updates in flight are retried with the same ids.
+
+        Under a zmqraft leader, the log receives a prefix of ``updates``, in order and without gaps.
 
         If an update fails (see `request_update`) or ``updates`` raises, the iterator stops sending, yields the indexes
-        of all earlier updates, and then raises the error. Later updates that were already sent may still be committed.
-        The same applies if you close the iterator early. Pass your own request ids to make retries safe.
+        of all earlier updates, and then raises the error. The committed prefix may be longer, because of updates that
+        were already sent. The same applies if you close the iterator early. Pass your own request ids to make retries
+        safe.
 
         Args:
             updates: Payloads, or ``(request_id, payload)`` pairs.
@@ -575,7 +603,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             RequestError: The result is too large or not bytes, or one of the errors of `request_update` occurred.
         """
         self._check_can_wait(request_id)
-        return result_or_cancel(self.submit(data, request_id=request_id, timeout=timeout))
+        return cast("bytes | None", result_or_cancel(run(self._applies.submit(data, request_id, timeout))))
 
     def submit(
         self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
@@ -590,7 +618,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result. It fails with the errors of `apply`.
         """
-        return cast("Future[bytes | None]", run(self._applies.submit(data, request_id, timeout)))
+        future: Future[bytes | None] = run(self._applies.submit(data, request_id, timeout))
+        return self._submissions.track(future)
 
     def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine.

@@ -169,8 +169,10 @@ class LocalCluster:
         return self._wait("a leader", self._agreed_leader)
 
     def client(self) -> ZmqRaftClient:
-        """Return a new client, which the cluster closes."""
-        return self._clients.enter_context(ZmqRaftClient.from_config(self.config, timeout=self._timeout))
+        """Return a new client, which the cluster closes without a flush."""
+        client = ZmqRaftClient.from_config(self.config, timeout=self._timeout)
+        self._clients.callback(client.close)  # No flush, because a test may end without a quorum.
+        return client
 
     def crash(self, peer_id: str) -> None:
         """Stop a peer with an exception, so that it neither hands over the leadership nor sends its last replies.

@@ -112,6 +112,7 @@ class TestFailover:
                 with pytest.raises(error_type) as caught:
                     await call()
                 assert caught.value.request_id == request_id
+            await client.close()
 
         for message_type in (REQUEST_UPDATE, CONFIG_UPDATE):
             scripted["1"].script[message_type] = lambda _: [[DENIED, b"no"]]

@@ -316,6 +316,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
             wait_for(lambda client=client: client._session.problem, "the reason")
             with pytest.raises(RequestTimeoutError, match=reason):
                 client.request_config(timeout=0.1)
+            client.close()
     assert f"with unknown key {other_key}" in caplog.text
 
 
@@ -371,6 +372,7 @@ def test_peer_stops_if_authenticator_dies(keys: Path, tmp_path: Path, monkeypatc
     with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
         client.submit_update(b"data")
         assert peer.wait_closed(WAIT_TIMEOUT_S)
+        client.close()
         assert isinstance(peer.error, PeerFailedError)
 
 

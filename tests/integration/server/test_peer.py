@@ -586,6 +586,7 @@ def test_preallocation_failure_stops_peer(settings: Settings) -> None:
         client.submit_update(b"data")
         client.submit_update(b"data")
         assert peer.wait_closed(60.0)
+        client.close()
     assert isinstance(peer.error, StorageFailedError)
 
 

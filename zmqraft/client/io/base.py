@@ -29,6 +29,7 @@ from zmqraft.client.arguments import (
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.requester import CallQueue, Requester, new_session
 from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
+from zmqraft.client.io.submissions import Submissions
 from zmqraft.client.io.updates import Update
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.calls import apply_request, query_request
@@ -119,6 +120,7 @@ class LogClientBase:
         self._driver = self._driver_type(self._session, options)
         self._requester = Requester(self._session, self._driver, options, name=f"a {type(self).__name__}")
         self._limit = self._requester.limit
+        self._submissions = Submissions("client")
         self._updates = CallQueue(self._requester, partial(update_request, self._secret))
         self._applies = self._updates.sibling(partial(apply_request, self._secret))
         self._queries = CallQueue(self._requester, partial(query_request, self._secret), "query")
@@ -149,6 +151,10 @@ class LogClientBase:
         peers = parse_urls(urls, self._options)
         self._session.check_seeds(peers)
         self._driver.call(partial(self._session.set_seeds, peers))
+
+    def _close(self) -> None:
+        self._submissions.close()
+        self._requester.close()
 
     def _send(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""

@@ -42,7 +42,7 @@ _POLL_MAX_S = 3600.0
 #: How long the I/O thread waits at most for woken callers to resume, in seconds. See `IoThread._await_released`.
 _RESUME_TIMEOUT_S = 0.005
 #: The longest time for which a signal handler waits for another thread, in seconds.
-_HANDLER_WAIT_S = 3.0
+HANDLER_WAIT_S = 3.0
 #: Maximum duration of one blocking wait, in seconds. If a POSIX signal arrives just before a thread blocks, Python runs
 #: its handler only once the thread wakes up.
 SIGNAL_CHECK_INTERVAL_S = 0.5
@@ -79,8 +79,8 @@ def join(thread: threading.Thread) -> None:
     """
     if sys.is_finalizing() or not thread.is_alive():
         return
-    thread.join(_HANDLER_WAIT_S)
-    if thread.is_alive() and _in_signal_handler():
+    thread.join(HANDLER_WAIT_S)
+    if thread.is_alive() and in_signal_handler():
         _log.warning("close() was called in a signal handler, and returns before the thread %r has ended", thread.name)
     else:
         thread.join()
@@ -95,7 +95,7 @@ def wait_in_steps(wait: Callable[[float], bool], timeout: float | None = None) -
     return wait(max(remaining, 0))
 
 
-def _in_signal_handler() -> bool:
+def in_signal_handler() -> bool:
     """Return whether the caller runs inside a signal handler.
 
     Python has no API for this. But a signal handler receives the frame that it has interrupted as an argument, and that
@@ -233,9 +233,9 @@ class RequestFuture(RequestFutureBase, Future[_T]):
             has_time_left = waited < limit
             if not has_time_left:
                 break
-            if waited > _HANDLER_WAIT_S and _in_signal_handler():
+            if waited > HANDLER_WAIT_S and in_signal_handler():
                 raise abandoned_call_error(
-                    f"a signal handler cannot wait for more than {_HANDLER_WAIT_S:g} s, and the request may still take "
+                    f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s, and the request may still take "
                     "effect; make this call after the handler returns",
                     self.sent_request_id(),
                 )
@@ -402,7 +402,7 @@ class IoThread(Driver):
         if self.can_wait():
             # The wait has a limit, because the thread may need the lock of a future that interrupted code holds.
             # At the end of the interpreter's exit, the thread no longer runs at all.
-            self._thread.join(timeout=0 if sys.is_finalizing() else _HANDLER_WAIT_S)
+            self._thread.join(timeout=0 if sys.is_finalizing() else HANDLER_WAIT_S)
             if self._thread.is_alive() and not sys.is_finalizing():
                 _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
             LOG_QUEUE.flush()

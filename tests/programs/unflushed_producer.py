@@ -1,0 +1,20 @@
+"""Submit three updates to the unresponsive URL in the first argument, fork, and exit without closing the client."""
+
+import os
+import sys
+
+from zmqraft import ZmqRaftClient
+from zmqraft.errors import ClosedError
+
+client = ZmqRaftClient(sys.argv[1])
+for _ in range(3):
+    client.submit_update(b"event")
+if os.fork() == 0:
+    with client:
+        try:
+            client.flush()
+        except ClosedError:
+            print("the child cannot flush")
+    print("the child has left the block")
+else:
+    os.wait()
