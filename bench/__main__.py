@@ -22,6 +22,7 @@ from bench.scenarios.goals import goals
 from bench.scenarios.large import large
 from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
+from bench.scenarios.pipelining import pipelining
 from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory, result_memory
 from bench.scenarios.scale import scale
@@ -51,6 +52,7 @@ cli = click.Group(
         log,
         memory,
         monitoring,
+        pipelining,
         profile,
         result_memory,
         scale,

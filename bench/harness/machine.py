@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+import sysconfig
 from pathlib import Path
 
 import zmq
@@ -23,9 +24,17 @@ def describe(directory: Path, rounds: int) -> str:
     return (
         f"{runs} on {len(os.sched_getaffinity(0))} cores ({cpu}), "
         f"Linux {platform.release()}, {file_system(directory)},\n"
-        f"{platform.python_implementation()} {platform.python_version()}, libzmq {zmq.zmq_version()} "
+        f"{describe_python()}, libzmq {zmq.zmq_version()} "
         f"and zmqraft {zmqraft.__version__} ({BUILD}). Initial load average: {os.getloadavg()[0]:.2f}."
     )
+
+
+def describe_python() -> str:
+    """Return the interpreter's version, and whether it was built with profile-guided optimization."""
+    # Some distributions, such as Debian, optimize their build without this option, and leave no trace of that.
+    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    build = f"built {'with' if is_optimized else 'without'} --enable-optimizations"
+    return f"{platform.python_implementation()} {platform.python_version()} ({build})"
 
 
 def file_system(directory: Path) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from bench.harness.machine import file_system
+from bench.harness.machine import describe_python, file_system
 from bench.harness.processes import defer_signals
 from bench.harness.report import progress
 
@@ -45,6 +45,7 @@ def scenario(function: Callable[..., None]) -> click.Command:
             if (kind := file_system(directory)) in ("tmpfs", "ramfs"):
                 progress(f"warning: fsync is free on {kind}; use --data-dir to select a directory on a disk")
             function(directory, **options)
+            progress(f"measured with {describe_python()}")
         finally:
             remove_working_directories()
 

@@ -60,6 +60,12 @@ def test_sweep(bench: Bench) -> None:
     assert re.search(r"^\| in flight \| +baseline \| +zmqraft.*\n.*\n\| 4 [ |\d,]+\([\d.]+\) \|$", output, re.M)
 
 
+def test_pipelining(bench: Bench) -> None:
+    _, output, errors = bench("pipelining --rounds 1 --seconds 0.1")
+    assert re.search(r"^\| 10 +\| +100 \| +[1-9][\d,]* \|", output, re.M), errors
+    assert "optimiz" in output
+
+
 def test_subscribers(bench: Bench) -> None:
     _, output, errors = bench("subscribers --subscribers 3 --updates 500 --deliveries 3000 --rounds 1")
     assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M), errors
