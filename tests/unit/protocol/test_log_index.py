@@ -33,6 +33,20 @@ def test_finish_resets_builder(log_index: ModuleType) -> None:
     assert batch.frames() == FRAMES
 
 
+def test_map_updates_continues_after_an_error(log_index: ModuleType) -> None:
+    builder = log_index.BatchBuilder()
+    builder.append_updates([(ID, b"1"), (ID, b"bad"), (bytes(12), memoryview(b"3"))])
+    builder.append_entry(ID, 2, 0, b"no update")
+    batch = builder.finish(1)
+    assert batch.slice(2, 3).request_ids() == [ID, bytes(12)]
+    results: list[object] = []
+    with pytest.raises(ValueError, match="bad"):
+        batch.map_updates(lambda entry: int(entry.data), results)
+    results.append("rejected")
+    batch.map_updates(lambda entry: int(entry.data), results)
+    assert results == [1, "rejected", 3, None]
+
+
 def test_invalid_entry_leaves_builder_unchanged(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
     builder.append_frame(FRAMES[3])
