@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import threading
 import types
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
@@ -206,6 +207,8 @@ class LoopDriver(Driver):
         self._commands: list[Command] = []
         #: The calls whose tasks must continue. While there are any, `resume_tasks` is scheduled.
         self.finished: deque[_Waiter] = deque()
+        #: The id of the event loop's thread while `resume_tasks` runs, and otherwise None.
+        self.resuming_thread: int | None = None
         self.wake()
 
     def now(self) -> float:
@@ -296,10 +299,12 @@ class LoopDriver(Driver):
         finished = self.finished
         self.finished = deque()
         try:
+            self.resuming_thread = threading.get_ident()
             while finished:
                 waiter = finished.popleft()
                 waiter.context.run(waiter.wake_task, waiter)
         finally:
+            self.resuming_thread = None
             # A task passes KeyboardInterrupt and SystemExit on, and the loop may run again afterward.
             if finished:
                 self.finished = finished + self.finished
