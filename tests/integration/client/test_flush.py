@@ -20,7 +20,7 @@ from support.both_clients import until
 from support.command import WAIT_TIMEOUT_S
 from support.fake_peers import numbers
 from support.local_cluster import SECRET, cluster_settings, free_url, wait_for
-from support.process import run_program
+from support.process import run_program, run_python
 from zmqraft._logging import LOG_QUEUE
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
@@ -279,6 +279,15 @@ def test_only_the_parent_of_a_fork_warns_at_exit(tmp_path: Path) -> None:
     assert "the child cannot flush" in output
     assert "the child has left the block" in output
     assert output.count("3 submitted update(s)") == 1
+
+
+def test_multiprocessing_worker_warns_at_exit(tmp_path: Path) -> None:
+    code = f"""
+import multiprocessing, zmqraft
+produce = lambda: zmqraft.ZmqRaftClient("{free_url()}").submit_update(b"event")
+multiprocessing.get_context("fork").Process(target=produce).start()
+"""
+    assert "1 submitted update(s)" in run_python(code, tmp_path).stderr
 
 
 def test_exit_waits_while_updates_finish_but_not_for_later_ones() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator, Sequence
 
@@ -121,6 +122,16 @@ def test_generated_ids_date_from_the_first_transmission(
     clock.shift(3600)
     driver.session.reconnect(driver.now)
     assert sent_ids() == [a, b, c]
+
+
+def test_aged_update_waits_while_a_caller_reads_an_id(driver: Driver, clock: time_machine.Traveller) -> None:
+    driver.session.ids_lock = threading.Lock()
+    start(driver, b"a")
+    clock.shift(3600)
+    with driver.session.ids_lock:
+        assert connect(driver) == []
+    driver.advance(0.06)
+    assert request_id_seconds(driver.read_one(b"=").id) == time.time()
 
 
 def test_id_does_not_age_while_the_socket_is_blocked(clock: time_machine.Traveller) -> None:

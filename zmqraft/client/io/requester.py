@@ -12,7 +12,7 @@ import math
 import threading
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import compress, groupby
 from operator import attrgetter
@@ -39,8 +39,6 @@ _RELEASED: Final[Any] = None
 
 _owner_of: Final = attrgetter("owner")
 _requesters: Final[weakref.WeakValueDictionary[int, Requester]] = weakref.WeakValueDictionary()
-#: Keeps a driver from renewing a request id while another thread reads it for an error message.
-_ids_lock: Final = threading.RLock()
 
 
 def open_requesters() -> list[Requester]:
@@ -60,17 +58,8 @@ def new_session(urls: Urls, options: ClientOptions, *, follows_leader: bool) -> 
         heartbeat_s=options.heartbeat_interval,
         members_interval_s=_MEMBERS_INTERVAL_S if follows_leader else math.inf,
         follows_leader=follows_leader,
-        guard_renewal=_renew_unless_read,
+        ids_lock=threading.RLock(),
     )
-
-
-def _renew_unless_read(renew: Callable[[], None]) -> None:
-    # A driver must never wait for a caller, whom a signal handler may have interrupted.
-    if _ids_lock.acquire(blocking=False):
-        try:
-            renew()
-        finally:
-            _ids_lock.release()
 
 
 class Requester:
@@ -358,10 +347,11 @@ class _Callers:
 
     def request_id_of(self, future: RequestFutureBase) -> bytes | None:
         """Return the request id of a future's update, which is final from now on, or None. Thread-safe."""
+        requester = self._requester
         request = self._request
-        if request is _RELEASED:
+        if requester is _RELEASED or request is _RELEASED:
             return None
-        with _ids_lock:
+        with requester.session.ids_lock or contextlib.nullcontext():
             request_id = dict(zip(self._futures[:], request.request_ids, strict=False)).get(future)
             if (known_ids := request.known_ids) is not None:
                 known_ids.add(request_id)

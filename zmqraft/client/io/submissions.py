@@ -7,6 +7,7 @@ client too early. Only those futures are tracked. A call that waits for its own 
 from __future__ import annotations
 
 import atexit
+import functools
 import itertools
 import math
 import os
@@ -16,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from zmqraft._logging import get_logger
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.client.arguments import deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import (
@@ -113,6 +114,7 @@ class Submissions:
         self._next_warning_at = -math.inf
         self._is_closed = False
         _instances[id(self)] = self
+        _watch_worker_exit(self._process_id)
 
     def track(self, future: _T, future_type: type[Submitted] = SubmittedFuture) -> _T:
         """Turn a new future into its subclass ``future_type``, and return it. It may finish at any time."""
@@ -267,6 +269,19 @@ class Submissions:
 
     def __del__(self) -> None:
         self.close()  # An asyncio client can be collected with pending updates, once its event loop has ended.
+
+
+@functools.cache
+def _watch_worker_exit(_process_id: int) -> None:
+    """Once per process, arrange for the warning in a forked worker of `multiprocessing`, which skips `atexit`."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None:
+        multiprocessing.util.Finalize(None, _warn_in_worker, exitpriority=0)
+
+
+def _warn_in_worker() -> None:
+    _warn_at_exit()
+    LOG_QUEUE.flush()
 
 
 @atexit.register

@@ -80,9 +80,13 @@ class UpdateOrder:
         self._window = len(self.sent) // 2 + 1
 
     def pause_if_full(self, declined_number: int, now: float) -> None:
-        """Send nothing for a moment, if the leader can have declined a ticket only for a lack of room."""
+        """Pause if the leader can have declined a ticket only for a lack of room."""
         if declined_number == self._leading_number:
-            self._resume_at = now + _PAUSE_S
+            self.pause(now)
+
+    def pause(self, now: float) -> None:
+        """Send nothing for a moment."""
+        self._resume_at = now + _PAUSE_S
 
     def split(self, batch: UpdateRequest, parts: Sequence[UpdateRequest]) -> None:
         """Put single updates in the place of their unsent batch. A part that has an earlier place keeps that."""

@@ -31,11 +31,9 @@ import copy
 import enum
 import heapq
 import math
-import operator
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import cast
+from typing import Any, Protocol, cast
 
 from zmqraft._logging import get_logger
 from zmqraft.client.session.failure_detector import Action, FailureDetector
@@ -96,6 +94,13 @@ class _LinkPhase(enum.Enum):
     READY = enum.auto()
 
 
+class _Lock(Protocol):
+    def acquire(self, blocking: bool = ...) -> bool: ...
+    def release(self) -> None: ...
+    def __enter__(self) -> object: ...
+    def __exit__(self, kind: Any, error: Any, traceback: Any, /) -> None: ...
+
+
 class _Deadlines:
     """A heap of requests, ordered by deadline.
 
@@ -148,7 +153,7 @@ class ClientSession:
         members_interval_s: Interval of configuration requests if heartbeats are disabled. Unlike heartbeats, these
             requests never make an idle session connect.
         follows_leader: Whether to find the leader. If False, the session uses only its one seed peer.
-        guard_renewal: Calls a function that renews request ids, unless another thread is reading an id just now.
+        ids_lock: Other threads hold this lock while they add to `Request.known_ids`. None if there are no threads.
     """
 
     def __init__(
@@ -162,7 +167,7 @@ class ClientSession:
         heartbeat_s: float = 0.0,
         members_interval_s: float = math.inf,
         follows_leader: bool = True,
-        guard_renewal: Callable[[Callable[[], None]], None] = operator.call,
+        ids_lock: _Lock | None = None,
     ) -> None:
         #: Connection generation. Incremented whenever the driver must open a new connection to ``url``.
         self.link = 0
@@ -216,7 +221,7 @@ class ClientSession:
         #: The callers' requests by message id, in start order.
         self._requests: dict[bytes, Request] = {}
         self._order = UpdateOrder()
-        self._guard_renewal = guard_renewal
+        self.ids_lock = ids_lock
         #: The size limit of an update, in bytes, if the peer has reported one on the current connection.
         self._data_size_max = math.inf
         #: The probe that awaits a reply, if any.
@@ -622,8 +627,9 @@ class ClientSession:
             request.is_resent = request.sent_at != 0
             self.fail(request, NotSupportedError(reason))
             return
-        if request.renewable_age_s() >= _UNSENT_ID_AGE_MAX_S:
-            self._guard_renewal(partial(self._renew_ids, request))
+        if request.renewable_age_s() >= _UNSENT_ID_AGE_MAX_S and not self._renew_ids(request):
+            self._order.pause(now)
+            return
         if not request.prepare(self, now):
             # The request has ended, or it is committed and waits only for the local state machine.
             self._order.remove(request)
@@ -672,11 +678,18 @@ class ClientSession:
                 self._rewind(self._order.sent[request])
                 return
 
-    def _renew_ids(self, request: UpdateRequest) -> None:
-        if request.renewable_age_s():  # Another thread may just have shown the id to its caller.
+    def _renew_ids(self, request: UpdateRequest) -> bool:
+        """Renew the ids that nobody knows. Return False if that must wait, because a caller is reading an id."""
+        # A driver must never block on a caller, whom a signal handler may have interrupted.
+        if self.ids_lock is not None and not self.ids_lock.acquire(blocking=False):
+            return False
+        if request.renewable_age_s():  # A caller may just have seen the id.
             del self._requests[request.id]
             request.renew_ids()
             self._requests[request.id] = request
+        if self.ids_lock is not None:
+            self.ids_lock.release()
+        return True
 
     # --- request table ----------------------------------------------------------------------------------------------
 
