@@ -29,11 +29,12 @@ from zmqraft.server.engine.clients.requests import UNCOMMITTED_SIZE_MAX
 
 UPDATE_COUNT = int(os.environ.get("ZMQRAFT_ORDER_UPDATES", "50000"))
 #: The most updates in a round, which has each fault once.
-_ROUND_UPDATES_MAX = 250_000
+_ROUND_UPDATES_MAX = 350_000
 #: The number of large updates in an ordinary burst.
 _LARGE_COUNT = 20
 #: The number of large updates per producer that together exceed what a leader accepts.
 _OVERLOAD_COUNT = UNCOMMITTED_SIZE_MAX // LARGE_SIZE // len(PRODUCERS) + 50
+_OVERLOAD_ATTEMPTS = 5
 
 
 class ProducerCluster(ProcessCluster):
@@ -42,7 +43,8 @@ class ProducerCluster(ProcessCluster):
     command = (*ProcessCluster.command, "--state-machine", "chaos.producers:BurstCounter")
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory, 3, has_keys=True)
+        # With the default timeouts, a busy machine would have more unplanned elections than planned ones.
+        super().__init__(directory, 3, has_keys=True, electionTimeoutMin=1000, electionTimeoutMax=1500)
         for producer in PRODUCERS:
             create_key(self.keys / producer.__name__, "writer")
         create_key(self.keys / "admin", "admin")
@@ -125,9 +127,25 @@ class ProducerCluster(ProcessCluster):
     def overload(self) -> None:
         """Stall the state machines until a leader declines updates for a lack of room."""
         count_before = self._declined_count()
+        # After an unplanned election, the updates that are already in the log no longer count toward the limit.
+        for _ in range(_OVERLOAD_ATTEMPTS):
+            self._burst_while_stalled(count_before)
+            self.wait_settled()
+            if self._declined_count() > count_before:
+                return
+        raise AssertionError("no leader was overloaded")
+
+    def _burst_while_stalled(self, declined_before: int) -> None:
+        before = self.admin.request_log_info()
+        end_index = before.last_index + 2 * _OVERLOAD_COUNT * len(PRODUCERS)
+
+        def is_decided() -> bool:
+            info = self.admin.request_log_info()
+            return self._declined_count() > declined_before or info.term != before.term or info.last_index >= end_index
+
         self._stall_file.touch()
         self.begin_burst(_OVERLOAD_COUNT, _OVERLOAD_COUNT)
-        wait_for(lambda: self._declined_count() > count_before, "an overloaded leader")
+        wait_for(is_decided, "an overloaded leader")
         self._stall_file.unlink()
 
     def _declined_count(self) -> int:
@@ -165,7 +183,6 @@ def test_updates_arrive_once_and_in_order(tmp_path: Path) -> None:
                 fault()
                 cluster.wait_settled()
             cluster.overload()
-            cluster.wait_settled()
         totals = cluster.stop_producers()
         cluster.wait_settled()
         term = cluster.admin.request_log_info().term
