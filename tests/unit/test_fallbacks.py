@@ -113,7 +113,7 @@ COPIES: dict[str, tuple[int, list[Any]]] = {
     "commit_loop": (8, [remote_peer, checksum_segment, EntryType, KeyRole]),
     "frames": (0, []),
     "kernel": (9, []),
-    "log_index": (2, [EntryType]),
+    "log_index": (3, [EntryType]),
     "loop_io": (1, [zmq]),
     "packing": (25, [layout]),
     "queues": (5, []),

@@ -100,6 +100,8 @@ class _Waiter(RequestFutureBase):
             self._error = None  # The traceback refers to this object, which would be a reference cycle.
 
     def set_result(self, value: object) -> None:
+        if self.value is not _PENDING:
+            return  # The SIGINT handler of `asyncio.run` can cancel a task in the middle of a delivery.
         self.value = value
         if self.wake_task is None:
             return
@@ -109,8 +111,9 @@ class _Waiter(RequestFutureBase):
         driver.finished.append(self)
 
     def set_exception(self, error: BaseException) -> None:
-        self._error = error
-        self.set_result(None)
+        if not self.done():
+            self._error = error
+            self.set_result(None)
 
     def cancel(self, msg: Any | None = None) -> bool:
         if self.done():
