@@ -156,3 +156,17 @@ def test_batch_is_thread_safe(log_index: ModuleType) -> None:
         for _ in range(20):
             batch = log_index.EntryBatch.from_frames(1, frames)
             assert [*pool.map(read, [batch] * 6)] == [expected] * 6
+
+
+def test_subscript_works_as_for_a_list(log_index: ModuleType) -> None:
+    batch = log_index.EntryBatch.from_frames(7, FRAMES).slice(8, 10)
+    entries = list(batch)
+    assert [batch[position] for position in range(-3, 3)] == entries + entries
+    assert list(reversed(batch)) == entries[::-1]
+    for position in (-4, 3, -(2**63) - 1):
+        with pytest.raises(IndexError, match=f"position {position} is not in a batch of 3"):
+            batch[position]
+    with pytest.raises(IndexError):
+        log_index.EntryBatch.empty(7)[-1]
+    with pytest.raises(TypeError):
+        batch[1.0]
