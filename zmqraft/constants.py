@@ -246,6 +246,11 @@ INDEX_FILE_CAPACITY: Final = 65536
 INDEX_FILE_CAPACITY_MAX: Final = 16777215
 #: The size limit for the entries of one index file, in bytes. An entry that does not fit starts a new file.
 INDEX_FILE_DATA_SIZE_MAX: Final = 2**30 - 1
+#: The same limit for a log whose disk usage must follow its entries closely, because compaction deletes only whole
+#: files. It is not the default, because zmq-raft cannot read past a file that ends before its capacity.
+SMALL_INDEX_FILE_SIZE: Final = 32 * 1024 * 1024
+#: Extension: the whole snapshot of a plain log that has discarded entries. An empty snapshot would be a valid state.
+DISCARD_MARKER: Final = b"\xc1zmqraft: entries were discarded, and no state was saved"
 #: The number of old snapshots, state files and logs to keep as backups after they were replaced. It is low, because
 #: only operators need these backups, and each may be as large as the data itself.
 ROTATED_FILES_MAX: Final = 2

@@ -92,7 +92,8 @@ class CompactingCluster(SimulatedCluster):
         return [name for name in self.peer.disk.listdir("/data") if name.startswith("snap-")]
 
 
-SMALL = CompactSettings(after_bytes=MIB)
+#: Without retention, which test_retention.py covers.
+SMALL = CompactSettings(after_bytes=MIB, keep_bytes=0)
 
 
 def test_compacts_by_size_and_deletes_obsolete_files() -> None:
@@ -206,8 +207,8 @@ def test_snapshot_that_does_not_fit_is_abandoned(caplog: pytest.LogCaptureFixtur
 @pytest.mark.parametrize(
     "options",
     [
-        {"machine": NoSnapshots, "compact": SMALL},
-        {"machine": NoRestore, "compact": SMALL},
+        {"machine": NoSnapshots, "compact": CompactSettings(after_bytes=MIB)},
+        {"machine": NoRestore, "compact": CompactSettings(after_bytes=MIB)},
         {"compact": SMALL, "request_id_ttl": None},
         {"compact": CompactSettings(after_bytes=None)},
     ],

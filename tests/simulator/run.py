@@ -47,6 +47,15 @@ _ELECTION_TIMEOUTS = ((0.1, 0.15), (0.2, 0.3), (0.2, 0.3), (0.2, 0.6), (0.2, 1.0
 _MESSAGE_SIZES = (64, 512, 65536)
 #: An entry size limit at which many transactions are split into fragments, in bytes.
 _FRAGMENT_SIZE = 512
+#: The choices for compaction and retention. Replicated objects have their own limits for those.
+_COMPACTIONS: tuple[dict[str, Any], ...] = (
+    {},
+    {},
+    {"after_bytes": 4000},
+    {"after_entries": 40},
+    {"keep_bytes": 500},
+    {"after_bytes": 2000, "keep_bytes": 3000},
+)
 
 
 @dataclass
@@ -153,6 +162,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     settings: dict[str, Any] = {}
     if workload.has_applications and random.random() < 0.2:
         settings["max_log_entry_data_size"] = _FRAGMENT_SIZE
+    if not workload.has_applications:
+        settings["compaction"] = Random(f"{seed} compaction").choice(_COMPACTIONS)
     cluster = SimulatedCluster(
         size,
         seed,

@@ -319,6 +319,12 @@ class LogBase(ABC):
         """
         return None
 
+    def discard_snapshot(self) -> None:
+        """Delete the snapshot that `find_snapshot` would find, to make room for another. By default, do nothing.
+
+        May be called from another thread, but not while a function from `begin_snapshot` or `begin_compaction` runs.
+        """
+
     # --- InstallSnapshot (Raft paper, §7) -----------------------------------------------------------------------------
 
     @abstractmethod

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from zmqraft.api.persistence import PeersValue
+from zmqraft.constants import DISCARD_MARKER
+from zmqraft.errors import ConfigurationError
 
 #: The default chunk size of `SnapshotBase.chunks`, in bytes.
 _CHUNK_SIZE: Final = 65536
@@ -175,3 +177,17 @@ class SnapshotReceiver(ABC):
         """Raise ValueError if data is missing."""
         if self.offset < self.size:
             raise ValueError(f"the snapshot is incomplete: received {self.offset} of {self.size} bytes")
+
+
+def is_marker(snapshot: SnapshotBase) -> bool:
+    """Return whether a snapshot has no state, and only records that a plain log has discarded entries."""
+    return snapshot.size == len(DISCARD_MARKER) and snapshot.read(0, snapshot.size) == DISCARD_MARKER
+
+
+def marker_error(index: int) -> ConfigurationError:
+    """Return the error of a peer that needs entries which another member has discarded, and has not opted in."""
+    return ConfigurationError(
+        f"this peer needs the entries up to {index}, but another member has discarded them (data.compact.discard). If "
+        "the cluster is a plain log, and the older entries of this peer may be deleted too, give this peer the same "
+        "settings. A state machine cannot run without those entries"
+    )

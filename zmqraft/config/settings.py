@@ -126,7 +126,7 @@ class CompactStateSettings(Section):
 
 
 def _kept_count(value: object) -> object:
-    """Accept "auto", or a number of files that is 0 or more."""
+    """Accept "auto", or a number of files or bytes that is 0 or more."""
     if value == "auto":
         return value
     check = integer(low=0)
@@ -149,6 +149,11 @@ class CompactSettings(Section):
             compaction, unless ``after_entries`` is set. Replicated objects use `ObjectLimits.history_size` instead.
         after_entries: The number of new entries that also triggers a snapshot. None means no limit. Members take
             turns, so they typically exceed either threshold by up to a quarter.
+        keep_bytes: The size of the newest entries that stay readable after a compaction, in bytes. ``"auto"`` keeps
+            half of ``after_bytes`` or of ``after_entries``, but yields to `ZmqRaft.compact` and to a nearly full disk.
+            A number yields only to a forced or external snapshot. Replicated objects ignore this setting.
+        discard: Whether a peer without a state machine deletes the entries before the newest ``keep_bytes``, which
+            must be a number. No state machine can use that log afterward. Set it on all members.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
             ``"auto"`` is 0, or None if `Settings.request_id_ttl` is None.
         keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
@@ -164,6 +169,18 @@ class CompactSettings(Section):
     after_entries: int | None = setting(None, _count)
     keep_files: int | Literal["auto"] | None = setting("auto", _kept_count, optional=True)
     keep_snapshots: int | Literal["auto"] = setting("auto", _kept_count)
+    keep_bytes: int | Literal["auto"] = setting("auto", _kept_count)
+    discard: bool = setting(False, flag)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.discard and self.promised_size is None:
+            raise self.error("discard", "needs a number in data.compact.keepBytes, which says how much to keep")
+
+    @property
+    def promised_size(self) -> int | None:
+        """``keep_bytes``, or None for ``"auto"``."""
+        return None if self.keep_bytes == "auto" else self.keep_bytes
 
 
 def _is_directory_name(name: str) -> bool:
@@ -516,6 +533,11 @@ class Settings(Section):
         elif self.data.compact.after_entries is not None:
             reason = "needs requestIdTtl, because entries are kept until their request ids expire"
             raise self.data.compact.error("after_entries", reason)
+
+    @property
+    def small_file_size(self) -> int:
+        """The bytes of entries per index file, for replicated objects or a number in ``data.compact.keep_bytes``."""
+        return max(constants.SMALL_INDEX_FILE_SIZE, 2 * self.max_log_entry_data_size)
 
     @property
     def old_files_max(self) -> int | None:

@@ -36,6 +36,7 @@ class DiskMonitor:
         self._raft = raft
         self._log = log
         self._secret = settings.secret
+        self._promised_size = settings.data.compact.promised_size
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
@@ -72,6 +73,8 @@ class DiskMonitor:
             self.spare_size = math.inf if self.shortage is None else self._log.spare_size()
 
     def _set_shortage(self, shortage: str | None) -> None:
+        if shortage is not None and self._promised_size:
+            shortage += f"; data.compact.keepBytes retains at least {self._promised_size} bytes of the log"
         if shortage is not None and self.shortage is None:
             logger.warning("%s: the disk is nearly full, so this peer rejects updates: %s", self._raft.id, shortage)
         elif shortage is None and self.shortage is not None:

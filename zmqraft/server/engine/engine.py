@@ -34,6 +34,7 @@ from typing import Any, NamedTuple
 from zmqraft import constants
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
+from zmqraft.api.snapshot import is_marker, marker_error
 from zmqraft.api.state_machine import Route
 from zmqraft.config.settings import Limits, Settings
 from zmqraft.core.configuration import ClusterConfiguration
@@ -210,6 +211,7 @@ class Engine:
         #: Flow control for replies. The host sends replies through it, and also reports its own replies to it.
         self.unread = self.clients.unread
         incoming = IncomingSnapshot(log)
+        self._incoming = incoming
         self.inbound = InboundRpcs(raft, identities, incoming, self._install, limits, settings.message_size_max)
         self.outbound = OutboundRpcs(raft, log, settings, identities, self._drop, limits)
         self._catch_up = CatchUp(raft, incoming, settings, identities, self._install)
@@ -273,6 +275,11 @@ class Engine:
     def last_applied(self) -> int:
         """The last index that the state machine has applied."""
         return self.clients.last_applied
+
+    @property
+    def is_receiving_snapshot(self) -> bool:
+        """Whether a part of a leader's snapshot is on disk, and this peer still needs that snapshot."""
+        return self._incoming.index > self.raft.commit_index
 
     @property
     def cluster_id(self) -> str | None:
@@ -368,6 +375,8 @@ class Engine:
             "lastApplied": clients.last_applied,
             "applyDelaySeconds": self._apply_monitor.delay,
             **log_status(self.log),
+            "keepBytes": None if self.is_exclusive else self.settings.data.compact.promised_size,
+            "discard": self.settings.data.compact.discard,
             "updatesPending": clients.waiting_count,
             "updatesRefused": dict(clients.rejected),
             "reads": clients.read_count,
@@ -1189,6 +1198,8 @@ class Engine:
         """Durably replace the log with a snapshot from the leader (§7). Pending votes and entries are written first."""
         self.writer.store_vote(self.admission.record)
         self.writer.write()
+        if not self.settings.data.compact.discard and is_marker(snapshot):
+            raise marker_error(snapshot.index)
         self.log.install(snapshot)
         context = snapshot.context
         configuration = None

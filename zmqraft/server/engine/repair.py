@@ -30,6 +30,7 @@ from typing import Any, Final
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import PersistenceBase, SnapshotBase
+from zmqraft.api.snapshot import marker_error
 from zmqraft.config.settings import PeerAddress, Settings, with_facts
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, LocalProtocolError, RemoteProtocolError
@@ -232,12 +233,17 @@ class Repair:
             return f"{text}: copying the snapshot of {download.peer_id}, {download.offset} of {download.size} bytes"
         reasons = [f"{peer_id} {self._reasons.get(peer_id, 'has not responded')}" for peer_id in sorted(self.urls)]
         if self.needs_snapshot:
-            return (
-                f"{text}: waiting for a member that has one ({', '.join(reasons)}). Start the members that are down, "
-                "and run zmqraft snapshot --allow-lag MEMBER_ID for one whose snapshot is too old. Failing that: "
-                f"{RESYNC_REMEDY}"
-            )
+            return f"{text}: waiting for a member that has one ({', '.join(reasons)}). {self._snapshot_remedy()}"
         return f"{text}: waiting for an intact copy or a leader ({', '.join(reasons)})"
+
+    def _snapshot_remedy(self) -> str:
+        force = "run zmqraft snapshot --allow-lag MEMBER_ID for one whose snapshot is too old"
+        if self._settings.data.compact.promised_size is None:
+            return f"Start the members that are down, and {force}. Failing that: {RESYNC_REMEDY}"
+        return (
+            f"Start the members that are down. Failing that: {RESYNC_REMEDY}. If the members have no leader, {force}, "
+            "which drops the retained entries of both peers"
+        )
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
@@ -468,6 +474,8 @@ class Repair:
         download = self._download
         if download is None or download.peer_id != peer_id or offset != download.offset:
             return
+        if chunk == constants.DISCARD_MARKER and size == len(chunk) and not self._settings.data.compact.discard:
+            raise marker_error(index)
         if download.writer is None:
             download.writer = self._begin_snapshot(index, term, size, context, removed)
             download.size = size

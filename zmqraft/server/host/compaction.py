@@ -6,11 +6,15 @@ The peer keeps serving clients during all steps:
 2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
    For an external snapshot, it copies the file instead.
 3. Unless it is forced, the compaction may be *deferred*: the snapshot is kept, even across restarts, but does not
-   replace its entries yet. If a member may be a zmq-raft peer, it is deferred until all request ids up to its index
-   have expired (the *prune index*). Such a peer does not receive the ids with a snapshot, and could apply a retried
-   update twice. A leader also waits for the followers and clients that are still reading the entries (`LogReaders`).
+   replace its entries yet. Usually, it waits until enough entries follow it (`Retention`). If a member may be a
+   zmq-raft peer, it also waits until all request ids up to its index have expired (the *prune index*). Such a peer does
+   not receive the ids with a snapshot, and could apply a retried update twice. A leader also waits for the followers
+   and clients that are still reading the entries (`LogReaders`).
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
+
+After a restart, a deferred snapshot is *stale*: other code may have written it, such as a release that was rolled back
+since. So when the replay reaches its index, it is written again.
 
 Deleting data frees disk space only through a compaction, so writes must leave room for a snapshot. A peer that is low
 on space ignores the state machine's wish to retain entries, and takes a snapshot *early*: as soon as that frees space.
@@ -43,10 +47,13 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PeersValue, SnapshotBase, SnapshotContext
+from zmqraft.api.snapshot import is_marker
+from zmqraft.constants import DISCARD_MARKER, SMALL_INDEX_FILE_SIZE
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.host.retention import LogGrowth, Retention
 from zmqraft.storage import FileLog, SnapshotFile
 
 logger = get_logger(__name__)
@@ -122,6 +129,7 @@ class CompactionHost(Protocol):
 class CompactedMachine(Protocol):
     """The members of `HostedMachine` that decide when to compact."""
 
+    has_state: bool
     has_snapshots: bool
 
     def log_fullness(self, wall_seconds: float) -> float:
@@ -153,6 +161,8 @@ class _Compaction:
     #: The state machine's generator, which must be closed however the job ends.
     stream: ChunkStream | None = None
     is_overdue: bool = False
+    #: The index and the state that a replay has captured, to replace a stale snapshot.
+    replayed: tuple[int, CapturedState | Exception] | None = None
 
     def fail(self, error: BaseException) -> None:
         for future in self.futures:
@@ -190,8 +200,9 @@ class Compactor:
         is_enabled = settings.request_id_ttl is not None and bool(compact.after_bytes or compact.after_entries)
         # Whether the compactor decides when to compact, by the size of the log. An exclusive state machine, such as
         # that of replicated objects, makes this decision itself.
-        self._is_automatic = is_enabled and machine.has_snapshots and not engine.is_exclusive
-        self._growth = _LogGrowth(engine.log)
+        self._is_automatic = is_enabled and (machine.has_snapshots or compact.discard) and not engine.is_exclusive
+        self._growth = LogGrowth(engine.log)
+        self._retention = Retention(engine.log, compact)
         self._external_path = settings.data.compact_install_path
         self._engine = engine
         self._log = engine.log
@@ -201,6 +212,10 @@ class Compactor:
         self._base = (configuration, index)
         # A complete snapshot whose compaction is deferred.
         self._deferred = deferred
+        #: The index of that snapshot while it is stale, and otherwise 0. The state machine's thread may read this.
+        self.stale_index = 0
+        # The index of the last snapshot known to have no state. That snapshot can be replaced even if it gets damaged.
+        self._marker_index = 0
         # The job in progress.
         self._job: _Compaction | None = None
         # When to look for due work. It is -inf, which means at once, at the start and after each successful job.
@@ -221,6 +236,28 @@ class Compactor:
         self._lock = threading.RLock()
         self._requests: deque[_Compaction] = deque()
         self._closed = threading.Event()
+        if compact.promised_size is not None and not self._is_automatic:
+            logger.warning("%s: data.compact.keepBytes does not bound the log: %s", self._id, self._why_not_automatic())
+
+    def _why_not_automatic(self) -> str:
+        if self._engine.is_exclusive:
+            return "replicated objects use objectLimits.historySize instead"
+        if self._machine.has_snapshots or self._compact.discard:
+            return "automatic compaction is off, because requestIdTtl or data.compact.afterBytes is null"
+        if self._machine.has_state:
+            return "the state machine does not implement snapshot() and restore()"
+        return "a peer without a state machine deletes entries only if data.compact.discard is true"
+
+    def resume_after(self, stored_index: int) -> None:
+        """Mark the deferred snapshot as stale, if an application's state machine is going to replay its last entry."""
+        if self._deferred is not None and stored_index < self._deferred.index:
+            self.stale_index = self._deferred.index
+
+    def on_replayed(self, index: int, state: CapturedState | Exception) -> None:
+        """Replace the stale snapshot with the state at `stale_index`."""
+        stream = state if isinstance(state, ChunkStream) else None
+        with self._lock:
+            self._requests.appendleft(_Compaction(stream=stream, replayed=(index, state)))
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
@@ -231,8 +268,6 @@ class Compactor:
         else:
             index, configuration = self._engine.raft.configurations.base
             self._base = (configuration, min(index, self._log.snapshot.index))
-        if self._deferred is not None and self._deferred.index <= self._log.snapshot.index:
-            self._deferred = None
 
     def request(self, *, force: bool, install: bool, rewrite: bool = False) -> Future[int]:
         """Request a compaction from the state machine or, with ``install``, from the external snapshot."""
@@ -266,7 +301,7 @@ class Compactor:
         return future.result(), ""
 
     def _refusal_to_force(self) -> str | None:
-        if not self._machine.has_snapshots:
+        if not (self._machine.has_snapshots or self._compact.discard):
             return (
                 "its state machine does not implement snapshot() and restore(); it needs both to start from a snapshot"
             )
@@ -306,6 +341,9 @@ class Compactor:
         occupied = 0
         if in_progress and has_space:
             occupied = self._captured_size
+            if self._is_automatic and self._job is None and self._deferred is not None:
+                # That snapshot may wait for a long time, and then frees only the space of the previous one.
+                occupied = min(occupied, self._log.snapshot.size)
         return max(self._expected_size() - occupied, 0)
 
     def _expected_size(self) -> int:
@@ -349,12 +387,16 @@ class Compactor:
 
     def _begin_next(self, now: float) -> None:
         deferred = self._deferred
-        if self._requests:
+        if deferred is not None and self._requests and self._ends_retention(self._requests[0]):
+            self._retention.release(deferred.index)
+        if deferred is not None and self._is_superseded(deferred.index):
+            self._begin(_Compaction(), lambda _: self._discard_deferred())
+        elif deferred is not None and not self._must_wait(deferred.index):
+            self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
+        elif self._requests:
             with self._lock:
                 job = self._requests.popleft()
-            self._begin(job, self._install if job.install else self._compact_from_state)
-        elif deferred is not None and self._deferral_reason(deferred.index) is None:
-            self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
+            self._begin(job, self._install if job.install else self._compact_now)
         elif (remove := self._log.begin_prune(self._old_files_max)) is not None:
             # Deleting old files comes before the next snapshot. On a nearly full disk, a snapshot may always be due,
             # so the opposite order would never delete them.
@@ -362,7 +404,7 @@ class Compactor:
         elif deferred is None and self._is_due(now):
             self._begun_at = now
             self._turn = None
-            self._begin(_Compaction(), self._compact_from_state)
+            self._begin(_Compaction(), self._compact_now)
         elif self._compact.watch:
             self._begin(_Compaction(install=True), self._install)
 
@@ -431,11 +473,45 @@ class Compactor:
         if self._is_declined:
             return "the state machine has provided no snapshot"
         if self._deferred is None:
-            return None
-        return self._deferral_reason(self._deferred.index)
+            return self._refusal_to_discard() if self._compact.discard else None
+        index = self._deferred.index
+        if self.stale_index or self._is_superseded(index) or self._is_retained(index):
+            return None  # These are normal steps of a compaction.
+        return self._deferral_reason(index)
+
+    def _refusal_to_discard(self) -> str | None:
+        """Return why a plain log must not discard entries, or None."""
+        if legacy_members := self._engine.zmq_raft_members():
+            return f"no entries are discarded, because {' and '.join(legacy_members)} might be running zmq-raft"
+        snapshot = self._deferred or self._log.snapshot
+        try:
+            if snapshot.index == self._marker_index or is_marker(snapshot):
+                self._marker_index = snapshot.index
+                return None
+        except StorageError as error:
+            return f"no entries are discarded, because the snapshot is unreadable: {error}"
+        return "no entries are discarded, because the log has the snapshot of a state machine"
+
+    def _is_superseded(self, index: int) -> bool:
+        """Return whether a leader's snapshot takes the place of the deferred one at ``index``."""
+        return index <= self._log.snapshot.index or self._engine.is_receiving_snapshot
+
+    def _ends_retention(self, job: _Compaction) -> bool:
+        """Return whether a job is a request to which the default retention yields."""
+        is_plain_request = bool(job.futures) and not (job.force or job.install)
+        return is_plain_request and self._compact.promised_size is None
+
+    def _must_wait(self, index: int) -> bool:
+        return self.stale_index != 0 or self._is_retained(index) or self._deferral_reason(index) is not None
+
+    def _is_retained(self, index: int) -> bool:
+        engine = self._engine
+        if engine.is_exclusive:
+            return False  # See `CompactedMachine.retention_reason`.
+        return self._retention.retains(index, engine.last_applied, has_space=engine.spare_size == math.inf)
 
     def _deferral_reason(self, index: int) -> str | None:
-        """Return why compaction up to ``index`` must be deferred, or None."""
+        """Return why compaction up to ``index`` must be deferred, apart from `Retention`, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
         if index > self._log.prune_index:
@@ -463,10 +539,12 @@ class Compactor:
         applied = self._engine.last_applied
         if self._is_declined and not self._machine.has_snapshots:
             return False
-        if now < self._retry_at or applied <= log.snapshot.index:
+        if now < self._retry_at or applied <= log.snapshot.index or self._engine.is_receiving_snapshot:
             return False
         if applied > log.last_index:
             return False  # A persistent state machine can be ahead of a log that was repaired.
+        if self._compact.discard:
+            return self._is_automatic and self._is_discard_due(applied)
         is_disk_low = self._engine.spare_size < math.inf
         if is_disk_low:
             size = self._expected_size()
@@ -481,20 +559,41 @@ class Compactor:
             self._turn = next_turn(self._id, members, applied, interval=applied - log.snapshot.index)
         return applied >= self._turn or fullness >= _FULLNESS_MAX
 
+    def _is_discard_due(self, applied: int) -> bool:
+        """Return whether a plain log has enough entries to discard. That pauses nothing, so it needs no turn."""
+        compact = self._compact
+        snapshot_index = self._log.snapshot.index
+        excess_size = self._growth.size(snapshot_index, applied) - (compact.promised_size or 0)
+        if excess_size <= 0 or self._refusal_to_discard() is not None:
+            return False
+        if self._engine.spare_size < math.inf:
+            fits = self._estimated_size() < self._engine.spare_size
+            return fits and self._retention.last_to_discard(applied) > snapshot_index
+        # The disk shrinks by whole files. But a marker has the request ids, which may be larger than a file.
+        step_size = max(min(compact.after_bytes or math.inf, SMALL_INDEX_FILE_SIZE), self._estimated_size())
+        if excess_size < step_size and compact.after_entries is None:
+            return False
+        index = self._retention.last_to_discard(applied)
+        step_count = max(excess_size / step_size, (index - snapshot_index) / (compact.after_entries or math.inf))
+        # A reader that has just begun at the oldest entry gets one more step to pull ahead.
+        step_count_min = 2 if self._readers.is_needed(index) else 1
+        return index > snapshot_index and step_count >= step_count_min
+
     def _log_fullness(self, applied: int) -> float:
         """Return the growth of the log as a fraction of the nearest threshold."""
         compact = self._compact
         fullness = self._machine.log_fullness(self._host.wall_seconds())
         if self._is_automatic and compact.after_bytes is not None:
-            size_max = max(compact.after_bytes, self._estimated_size())
-            fullness = max(fullness, self._growth.size_until(applied) / size_max)
+            # No snapshot begins while another one waits. It must not be overdue by then, or it would skip its turn.
+            size_max = max(compact.after_bytes, self._estimated_size(), compact.promised_size or 0)
+            fullness = max(fullness, self._growth.size(self._log.snapshot.index, applied) / size_max)
         if compact.after_entries is not None:
             fullness = max(fullness, (applied - self._log.snapshot.index) / compact.after_entries)
         return fullness
 
     def _is_due_early(self, now: float, applied: int, size: int) -> bool:
         """Return whether a snapshot of ``size`` bytes fits on a nearly full disk, and would free enough space."""
-        gain = self._growth.size_until(applied)
+        gain = self._growth.size(self._log.snapshot.index, applied)
         if self._is_automatic:
             # A small gain is also worth a snapshot now and then. Only whole files are deleted, so even one entry after
             # the last snapshot can keep a large file on the disk.
@@ -512,11 +611,42 @@ class Compactor:
         yield remove
         return self._log.snapshot.index
 
-    def _compact_from_state(self, job: _Compaction) -> _Steps:
-        if self._deferred is not None and not job.force:
+    def _discard_deferred(self) -> _Steps:
+        """Delete the deferred snapshot, if any, because writes leave no room for a third snapshot."""
+        if self._deferred is not None:
+            discarded = [self._deferred]
+            self._deferred = None
+            self.stale_index = 0
+            yield self._log.discard_snapshot
+            yield discarded.clear  # This closes the file, which is slow.
+        return self._log.snapshot.index
+
+    def _compact_now(self, job: _Compaction) -> _Steps:
+        if job.replayed is not None:
+            index, state = job.replayed
+            if index != self.stale_index:
+                return index  # A forced or received snapshot has come first.
+            yield from self._discard_deferred()
+        elif self._compact.discard:
+            return (yield from self._discard_entries(job))
+        elif self._deferred is not None and not job.force:
             # Keep the deferred snapshot. If each request replaced it, no snapshot might get old enough to be used.
             return self._deferred.index
-        index, state = yield None  # This captures the state; see `_Steps`.
+        else:
+            index, state = yield None  # This captures the state; see `_Steps`.
+        return (yield from self._compact_from_state(job, index, state))
+
+    def _discard_entries(self, job: _Compaction) -> _Steps:
+        """Replace the oldest entries of a plain log with a marker."""
+        if (refusal := self._refusal_to_discard()) is not None:
+            self._reject(job, ConfigurationError(refusal))
+        index = min(self._engine.last_applied, self._log.last_index)
+        if not job.force:
+            index = self._retention.last_to_discard(index)
+        job.force = True  # Nothing is left to wait for.
+        return (yield from self._compact_from_state(job, index, DISCARD_MARKER))
+
+    def _compact_from_state(self, job: _Compaction, index: int, state: CapturedState | Exception) -> _Steps:
         if isinstance(state, BaseException):
             raise state
         if isinstance(state, ChunkStream):
@@ -530,6 +660,7 @@ class Compactor:
             return self._log.snapshot.index
         self._captured_size = self._expected_size()
         reported_size = self._machine.snapshot_size()
+        yield from self._discard_deferred()
         if job.rewrite or (self._is_automatic and not job.futures):
             # The state may have outgrown its estimated size. Abort the snapshot then, before it fills the disk.
             state = _limited(state, self._log.spare_size())
@@ -569,6 +700,10 @@ class Compactor:
         write = self._log.begin_snapshot(index, context)
         snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
         self._deferred = snapshot
+        if job.install or self._ends_retention(job):
+            self._retention.release(index)
+        if not job.force and self._is_retained(index):
+            return index
         reason = None if job.force else self._deferral_reason(index)
         if reason is None:
             return (yield from self._replace_prefix(job, snapshot))
@@ -580,7 +715,7 @@ class Compactor:
         try:
             commit = self._log.begin_compaction(snapshot)
         except ValueError as error:
-            self._deferred = None
+            yield from self._discard_deferred()
             self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
         job.is_critical = True
         yield commit
@@ -670,6 +805,7 @@ class Compactor:
             self._reject(job, FileNotFoundError(f"no snapshot found at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
             self._reject(job, error)
+        yield from self._discard_deferred()
         return (yield from self._write(job, index, self._external_chunks(index)))
 
     def _external_chunks(self, index: int) -> Iterator[bytes]:
@@ -696,29 +832,6 @@ class Compactor:
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
             self._external_path.unlink()
-
-
-class _LogGrowth:
-    """Counts the bytes of the applied entries after a log's snapshot.
-
-    Each entry is measured only once, because a custom log may have to read an entry to learn its size.
-    """
-
-    def __init__(self, log: LogBase) -> None:
-        self._log = log
-        self._snapshot_index = log.snapshot.index
-        self._counted_index = self._snapshot_index
-        self._size = 0
-
-    def size_until(self, applied: int) -> int:
-        if self._snapshot_index != self._log.snapshot.index:
-            self._snapshot_index = self._log.snapshot.index
-            self._counted_index = self._snapshot_index
-            self._size = 0
-        if applied > self._counted_index:
-            self._size += self._log.size_between(self._counted_index + 1, applied)
-            self._counted_index = applied
-        return self._size
 
 
 def next_turn(member: str, members: Collection[str], index: int, interval: int) -> int:

@@ -748,6 +748,9 @@ class FileLog(IndexedLog):
     def find_snapshot(self) -> SnapshotBase | None:
         return self._snapshots.find_pending()
 
+    def discard_snapshot(self) -> None:
+        self._snapshots.discard_pending()
+
     # --- snapshot installation ----------------------------------------------------------------------------------------
 
     def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:

@@ -24,6 +24,7 @@ from zmqraft._logging import get_logger
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.data_directory import ensure_directory
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file, rotated_paths
 from zmqraft.storage.snapshot.context import SnapshotFormatError
@@ -148,6 +149,13 @@ class LogSnapshots:
         snapshot.close()
         self._discard(path, f"it is not newer than the log's snapshot (index {self._current_index})")
         return None
+
+    def discard_pending(self) -> None:
+        """Implement `LogBase.discard_snapshot`."""
+        path = self._path + NEXT_SUFFIX
+        with wrap_os_errors(f"remove {path}"), contextlib.suppress(FileNotFoundError):
+            self._fs.unlink(path)
+            self._fs.sync_directory(str(PurePath(path).parent))
 
     def _discard(self, path: str, reason: str) -> None:
         """Remove an unused file. Errors are ignored, because the next snapshot overwrites it."""

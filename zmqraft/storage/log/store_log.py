@@ -284,6 +284,9 @@ class StoreLog(IndexedLog):
     def find_snapshot(self) -> SnapshotBase | None:
         return self._snapshots.find_pending()
 
+    def discard_snapshot(self) -> None:
+        self._snapshots.discard_pending()
+
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         self._check_compaction(snapshot)
         return lambda: self._activate(snapshot)

@@ -222,6 +222,16 @@ class StoredSnapshots:
             return None
         return _StoredSnapshot(manifest, self._read_part)
 
+    def discard_pending(self) -> None:
+        """Implement `LogBase.discard_snapshot`."""
+        with self._guard.calling(f"delete {_NEXT!r} from {self._name}"):
+            if self._next is None:
+                return
+            self._store.delete(_NEXT)
+            number = self._next.number
+            self._next = None
+        self.delete({number})
+
     def obsolete(self) -> set[int]:
         """Return the numbers of the snapshots that nothing needs anymore."""
         # Iterate over a copy, because another thread may add a snapshot.

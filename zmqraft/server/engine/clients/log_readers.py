@@ -85,6 +85,10 @@ class LogReaders:
                 self.record(peer_id, peer_id, index, progress.last_contact)
         self._readers = {key: each for key, each in self._readers.items() if now < each.seen_at + _READER_TTL}
 
+    def is_needed(self, index: int) -> bool:
+        """Return whether a reader has yet to receive the entry at ``index``."""
+        return any(reader.index < index for reader in self._readers.values())
+
     def retention_reason(self, index: int, snapshot_size: int, *, has_space: bool) -> str | None:
         """Return why compaction up to ``index`` should wait, or None. Also notes which readers are `lagging`.
 

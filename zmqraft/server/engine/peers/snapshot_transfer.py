@@ -252,6 +252,11 @@ class IncomingSnapshot:
         #: Bytes of the current transfer received so far.
         self.offset = 0
 
+    @property
+    def index(self) -> int:
+        """The index of the snapshot that is being written to disk, or 0."""
+        return 0 if self._receiver is None else self._receiver.index
+
     def receive(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
         """Write a chunk. Return the next expected offset, or the snapshot once it is complete.
 

@@ -1,0 +1,285 @@
+"""The newest entries stay readable, and a plain log can discard the others (docs/operations.md, "Retention")."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from simulator.cluster import SimulatedCluster
+from simulator.disk import DISK_SIZE
+from simulator.environment import Violation
+from zmqraft import CommandError, ConfigurationError, DiskFullError, LogEntry, StateMachineBase
+from zmqraft.api import SnapshotBase
+from zmqraft.api.snapshot import is_marker
+from zmqraft.config.settings import CompactSettings, DataSettings
+from zmqraft.constants import ENTRY_HEADER_SIZE
+from zmqraft.protocol import new_request_id
+from zmqraft.server.runtime.parts import NoStateMachine
+
+#: The bytes of each entry, with its header.
+SIZE = 1000
+NEARLY_FULL = min(64 << 20, DISK_SIZE // 8) - 1
+DISCARD = {"keep_bytes": 5 * SIZE, "discard": True}
+
+
+class Total(StateMachineBase):
+    """Adds ``step`` for each entry. Without a step, it rejects the entries."""
+
+    def __init__(self, step: int = 1) -> None:
+        self.step = step
+        self.total = 0
+        self.restored: list[int] = []
+
+    def apply(self, entry: LogEntry) -> None:
+        if not self.step:
+            raise CommandError("unknown command")
+        self.total += self.step
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.total
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.total = int(snapshot.read(0, snapshot.size))
+        self.restored.append(snapshot.index)
+
+
+class Service(SimulatedCluster):
+    """A snapshot is due after 10 updates. The first one is at index 11, because a checkpoint comes first."""
+
+    def __init__(self, machine: Callable[[], StateMachineBase] = Total, size: int = 1, **compact: Any) -> None:
+        super().__init__(size, index_file_capacity=4)
+        self.crash_handler = lambda peer, failure: None
+        self.peer = self.peers["1"]
+        self.configure(*self.ids, **compact)
+        self.deploy(machine)
+
+    def configure(self, *ids: str, **compact: Any) -> None:
+        data = DataSettings("/data", compact=CompactSettings(**{"after_bytes": 10 * SIZE, **compact}))
+        for peer_id in ids:
+            self.peers[peer_id].settings = replace(self.peers[peer_id].settings, data=data)
+
+    def deploy(self, machine: Callable[[], StateMachineBase], *ids: str) -> None:
+        self.make_machine = lambda peer: machine()
+        for peer_id in ids or self.ids:
+            self.kill(peer_id)
+            self.start(peer_id)
+        self.run(5.0)
+
+    def write(self, count: int) -> None:
+        for _ in range(count):
+            request_id = new_request_id(self.peer.wall_seconds())
+            future = self.peer.host.local_updates.submit(bytes(SIZE - ENTRY_HEADER_SIZE), request_id, None)
+            self.run_until(future.done)
+            future.result()
+        self.run(3.0)
+
+    def compact(self, *, force: bool = False) -> int:
+        future = self.peer.host.compactor.request(force=force, install=False)
+        self.run(5.0)
+        return future.result(0)
+
+    def fill_disk(self) -> None:
+        self.peer.disk.free_size = NEARLY_FULL
+        self.run(15.0)
+
+    @property
+    def readable_count(self) -> int:
+        return self.peer.log.last_index - self.peer.log.snapshot.index
+
+    @property
+    def blocker(self) -> str | None:
+        return self.peer.running.clients.compaction_waits_for
+
+    def snapshot_files(self, peer_id: str = "1") -> list[str]:
+        return sorted(name for name in self.peers[peer_id].disk.listdir("/data") if name.startswith("snap"))
+
+
+@pytest.mark.parametrize(
+    ("compact", "kept_count"), [({}, 5), ({"after_entries": 6}, 3), ({"keep_bytes": 8 * SIZE}, 8)], ids=str
+)
+def test_snapshot_waits_for_the_retained_entries(compact: dict[str, int], kept_count: int) -> None:
+    service = Service(**compact)
+    service.write(10)
+    service.write(kept_count - 1)
+    assert (service.peer.log.first_index, service.blocker) == (1, None)
+    service.write(1)
+    assert service.readable_count == kept_count
+
+
+def test_briefly_stopped_follower_needs_no_snapshot() -> None:
+    service = Service(size=3)
+    service.write(9)
+    service.kill("3")
+    service.write(1)
+    service.write(3)
+    assert "snap.next" in service.snapshot_files("1")
+    service.deploy(Total, "3")
+    assert (service.peers["3"].machine.total, service.peers["3"].machine.restored) == (13, [])
+
+
+@pytest.mark.parametrize("event", [Service.compact, Service.fill_disk])
+@pytest.mark.parametrize(("keep_bytes", "readable_count"), [("auto", 0), (5 * SIZE, 13)])
+def test_only_the_default_yields(event: Callable[[Service], object], keep_bytes: Any, readable_count: int) -> None:
+    service = Service(keep_bytes=keep_bytes)
+    service.write(10)
+    service.write(2)
+    event(service)
+    assert service.readable_count == readable_count
+
+
+def test_full_disk_names_the_setting() -> None:
+    service = Service(keep_bytes=5 * SIZE)
+    service.fill_disk()
+    with pytest.raises(DiskFullError, match="keepBytes"):
+        service.write(1)
+
+
+def test_forced_snapshot_drops_the_retained_entries_and_needs_no_third_file() -> None:
+    seen = []
+
+    class Watching(Total):
+        def snapshot(self) -> Any:
+            yield super().snapshot()
+            seen.append(service.snapshot_files())
+
+    service = Service(Watching, keep_bytes=5 * SIZE)
+    service.write(10)
+    service.write(2)
+    assert service.compact(force=True) == 13
+    assert service.readable_count == 0
+    assert seen == [["snap", "snap.next.tmp"]] * 2
+
+
+def test_leaders_snapshot_removes_the_waiting_one() -> None:
+    service = Service(size=3)
+    service.write(16)
+    assert "snap.next" in service.snapshot_files("3")
+    service.kill("3")
+    for count in (5, 11, 5):
+        service.write(count)
+    service.deploy(Total, "3")
+    assert service.peers["3"].machine.total == 37
+    assert service.snapshot_files("3") == ["snap"]
+
+
+# --- restarts ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("keep_bytes", ["auto", 5 * SIZE])
+@pytest.mark.parametrize("later_count", [0, 2])
+def test_rollback_rewrites_the_waiting_snapshot(keep_bytes: Any, later_count: int) -> None:
+    service = Service(partial(Total, step=100), keep_bytes=keep_bytes)
+    service.write(10)
+    service.write(later_count)
+    service.deploy(Total)
+    assert (service.peer.machine.total, service.peer.log.first_index) == (10 + later_count, 1)
+    service.write(5 - later_count)
+    service.deploy(Total)
+    assert (service.peer.machine.total, service.peer.machine.restored) == (15, [11])
+
+
+def test_stale_snapshot_is_dropped_if_it_cannot_be_rewritten() -> None:
+    class Failing(Total):
+        def snapshot(self) -> bytes:
+            raise RuntimeError("no snapshot today")
+
+    service = Service()
+    service.write(10)
+    service.deploy(Failing)
+    service.write(5)
+    assert (service.peer.log.first_index, service.snapshot_files()) == (1, ["snap"])
+
+
+def test_replay_guard_covers_the_entries_of_a_waiting_snapshot() -> None:
+    service = Service()
+    service.write(10)
+    assert "snap.next" in service.snapshot_files()
+    service.deploy(partial(Total, step=0))
+    assert "had accepted entry 2 " in str(service.peer.failure)
+
+
+def test_state_on_disk_keeps_the_waiting_snapshot() -> None:
+    class Stored(Total):
+        last_applied = 13
+
+    service = Service()
+    service.write(10)
+    service.write(2)
+    service.deploy(Stored)
+    service.write(3)
+    assert (service.peer.log.snapshot.index, service.peer.log.snapshot.read(0, 9)) == (11, b"10")
+
+
+# --- plain logs -------------------------------------------------------------------------------------------------------
+
+
+def test_plain_log_discards_all_but_the_newest_entries() -> None:
+    service = Service(NoStateMachine, **DISCARD)
+    for _ in range(3):
+        service.write(16)
+        assert service.readable_count == 5
+        assert len(service.peer.log.index_files()) <= 3
+    assert is_marker(service.peer.log.snapshot)
+    service.write(3)
+    assert service.readable_count == 8
+    service.fill_disk()
+    assert service.readable_count == 5
+
+
+def test_plain_log_keeps_everything_unless_it_opts_in(caplog: pytest.LogCaptureFixture) -> None:
+    service = Service(NoStateMachine, keep_bytes=5 * SIZE)
+    service.write(30)
+    assert service.peer.log.first_index == 1
+    assert "only if data.compact.discard" in caplog.text
+    with pytest.raises(ConfigurationError, match="needs a number"):
+        CompactSettings(discard=True)
+
+
+def test_state_machine_refuses_the_setting_and_the_marker() -> None:
+    service = Service(NoStateMachine, **DISCARD)
+    service.write(16)
+    with pytest.raises(Violation, match=r"failed to start: .*only for a plain log"):
+        service.deploy(Total)
+    service.configure("1")
+    with pytest.raises(Violation, match=r"failed to start: .*were discarded"):
+        service.deploy(Total)
+
+
+@pytest.mark.parametrize("later_count", [0, 5], ids=["waiting", "installed"])
+def test_marker_never_replaces_a_real_snapshot(later_count: int) -> None:
+    service = Service()
+    service.write(10)
+    service.write(later_count)
+    service.configure("1", **DISCARD)
+    service.deploy(NoStateMachine)
+    with pytest.raises(ConfigurationError, match="snapshot of a state machine"):
+        service.compact(force=True)
+    service.write(30)
+    assert service.peer.log.snapshot.index == 11
+    assert "snapshot of a state machine" in service.blocker
+
+
+def test_nothing_is_discarded_beside_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Service(NoStateMachine, **DISCARD)
+    monkeypatch.setattr(type(service.peer.running), "zmq_raft_members", lambda _: ["2"])
+    service.write(30)
+    assert service.peer.log.first_index == 1
+    assert "zmq-raft" in service.blocker
+
+
+@pytest.mark.parametrize("machine", [NoStateMachine, Total])
+def test_only_a_discarding_peer_installs_a_marker(machine: type[StateMachineBase]) -> None:
+    service = Service(NoStateMachine, size=3, **DISCARD)
+    service.write(1)
+    service.kill("3")
+    service.write(30)
+    service.configure("3")
+    service.deploy(machine, "3")
+    assert "another member has discarded them" in str(service.peers["3"].failure)
+    service.configure("3", **DISCARD)
+    service.deploy(NoStateMachine, "3")
+    assert service.peers["3"].log.last_index == service.peer.log.last_index

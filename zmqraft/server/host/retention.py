@@ -1,0 +1,84 @@
+"""Keeps the newest entries readable (``data.compact.keepBytes``).
+
+If a compaction replaced the whole log, a subscriber or follower that is one entry behind would need the snapshot. So a
+snapshot is written when it is due, but replaces its entries only once enough entries follow it.
+
+A plain log has no state to save. With ``data.compact.discard``, its snapshot is a marker that only records the loss.
+A marker can be written for any index, so it never has to wait.
+"""
+
+from __future__ import annotations
+
+import math
+
+from zmqraft.api import LogBase
+from zmqraft.config.settings import CompactSettings
+
+
+class LogGrowth:
+    """Counts the bytes of the applied entries that follow a snapshot.
+
+    Each entry is measured only once per snapshot, because a custom log may have to read an entry to learn its size.
+    """
+
+    def __init__(self, log: LogBase) -> None:
+        self._log = log
+        self._snapshot_index = 0
+        self._counted_index = 0
+        self._size = 0
+
+    def size(self, snapshot_index: int, applied: int) -> int:
+        """Return the bytes of the entries after ``snapshot_index``, up to ``applied``."""
+        if snapshot_index != self._snapshot_index:
+            self._snapshot_index = snapshot_index
+            self._counted_index = snapshot_index
+            self._size = 0
+        if applied > self._counted_index:
+            self._size += self._log.size_between(self._counted_index + 1, applied)
+            self._counted_index = applied
+        return self._size
+
+
+class Retention:
+    """Decides which entries a compaction must leave in the log."""
+
+    def __init__(self, log: LogBase, settings: CompactSettings) -> None:
+        self._log = log
+        self._settings = settings
+        self._growth = LogGrowth(log)
+        # A snapshot up to this index need not wait, because someone has asked for its compaction.
+        self._released_index = 0
+
+    def release(self, index: int) -> None:
+        """Stop retaining the entries up to ``index``."""
+        self._released_index = index
+
+    def retains(self, index: int, applied: int, *, has_space: bool) -> bool:
+        """Return whether too few applied entries follow the snapshot at ``index``."""
+        settings = self._settings
+        if index <= max(self._released_index, self._log.snapshot.index):
+            return False
+        size = self._growth.size(index, min(applied, self._log.last_index))
+        if settings.promised_size is not None:
+            return size < settings.promised_size
+        if not has_space or not (settings.after_bytes or settings.after_entries):
+            return False
+        size_min = (settings.after_bytes or math.inf) / 2
+        count_min = (settings.after_entries or math.inf) / 2
+        return size < size_min and applied - index < count_min
+
+    def last_to_discard(self, applied: int) -> int:
+        """Return the highest index that ``keepBytes`` of applied entries follow, or else that of the log's snapshot."""
+        missing_size = self._settings.promised_size or 0
+        low = self._log.snapshot.index
+        high = applied
+        # A binary search, in which the entries after `high` are counted already.
+        while missing_size and high > low + 1:
+            middle = (low + high) // 2
+            size = self._log.size_between(middle + 1, high)
+            if size >= missing_size:
+                low = middle
+            else:
+                high = middle
+                missing_size -= size
+        return low if missing_size else high
