@@ -4,7 +4,6 @@ from itertools import islice
 
 from zmqraft import Peer, Replicated, Table, command
 from zmqraft.client import ZmqRaftClient
-from zmqraft.protocol import LogEntry
 
 OLD_PEERS = ["127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247"]
 NEW_PEERS = {"a": "127.0.0.1:8347"}
@@ -24,19 +23,13 @@ class Votes(Replicated):
                 self.imported_index = index
 
 
-def is_vote(entry: object) -> bool:
-    if not isinstance(entry, LogEntry):
-        raise SystemExit("the old log was compacted; import its snapshot first")
-    return entry.is_state
-
-
 votes = Votes()
 with (
     Peer("a", NEW_PEERS, votes, data_dir="new-votes", secret="new votes") as peer,
     ZmqRaftClient(OLD_PEERS, secret="votes", timeout=30) as old,
     old.request_entries(previous_index=votes.imported_index) as entries,
 ):
-    remaining = ((entry.index, entry.data.decode()) for entry in entries if is_vote(entry))
+    remaining = ((entry.index, entry.data.decode()) for entry in entries if entry.is_state)
     while batch := dict(islice(remaining, 1000)):
         peer.apply(votes.import_votes, batch)
     print(dict(votes.counts))

@@ -13,7 +13,7 @@ database.execute("CREATE TABLE IF NOT EXISTS progress AS SELECT 0 AS last_index,
 last_index, last_term = database.execute("SELECT last_index, last_term FROM progress").fetchone()
 
 snapshot = bytearray()
-with ZmqRaftSubscriber(URLS, secret="words", last_index=last_index, last_term=last_term) as subscriber:
+with ZmqRaftSubscriber(URLS, secret="words", last_index=last_index, last_term=last_term, snapshots=True) as subscriber:
     for item in subscriber:
         if isinstance(item, SnapshotChunk):
             snapshot[item.offset :] = item.data  # a download can restart at offset 0

@@ -315,6 +315,34 @@ class HistoryLostError(RequestError):
     """
 
 
+class EntriesCompactedError(HistoryLostError):
+    """The next entries of a subscriber or of ``request_entries`` are no longer in the log.
+
+    Every further read raises this error again. To skip the missing entries, start a new subscriber with the
+    ``last_index`` and ``last_term`` of the error. To get the state machine's snapshot in their place, pass
+    ``snapshots=True``. A plain log that discards entries has no snapshot, and raises this error in either case.
+
+    Attributes:
+        first_index: The index of the first missing entry.
+        last_index: The index of the last missing entry.
+        last_term: The term of the last missing entry.
+    """
+
+    def __init__(self, first_index: int, last_index: int, last_term: int) -> None:
+        super().__init__(
+            f"entries {first_index} to {last_index} were compacted before they were read. To skip them, subscribe with "
+            f"last_index={last_index}, last_term={last_term} (previous_index={last_index} for request_entries). To get "
+            "the state machine's snapshot instead, pass snapshots=True; a plain log has none. To keep more entries, "
+            "raise data.compact.keepBytes"
+        )
+        self.first_index = first_index
+        self.last_index = last_index
+        self.last_term = last_term
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.first_index, self.last_index, self.last_term), vars(self)
+
+
 class LeaseLostError(ZmqRaftError):
     """A lease has ended, or a lock can no longer be relied on, so another process may soon hold the lock."""
 

@@ -64,7 +64,7 @@ def _coroutines(cluster: ZmqRaft, deadline: float, reads: bool = False) -> int:
 
 
 def _read_log(cluster: ZmqRaft, deadline: float) -> int:
-    with cluster.blocking_client() as client, client.request_entries() as stream:
+    with cluster.blocking_client() as client, client.request_entries(snapshots=True) as stream:
         return sum(len(batch) for batch in stream.batches() if isinstance(batch, EntryBatch))
 
 

@@ -187,7 +187,7 @@ def test_linearizable_reads_have_no_unsafe_fallback(tmp_path: Path, kinds: str) 
 
 
 def read_from(served: Served, previous_index: int) -> list[LogEntry]:
-    items = list(served.client.request_entries(previous_index))
+    items = list(served.client.request_entries(previous_index, snapshots=True))
     assert all(isinstance(item, LogEntry) for item in items)
     return items  # type: ignore[return-value]
 
@@ -220,7 +220,7 @@ def test_snapshot_chunks_precede_entries(tmp_path: Path, peers: str, client: str
     with serving(cluster, client) as served:
         # Another update also commits the existing entries.
         last = served.client.request_update(None, b"the last")
-        items = list(served.client.request_entries(0))
+        items = list(served.client.request_entries(0, snapshots=True))
         chunks = [item for item in items if isinstance(item, SnapshotChunk)]
         found = [item for item in items if isinstance(item, LogEntry)]
         assert items[: len(chunks)] == chunks
@@ -233,7 +233,7 @@ def test_snapshot_chunks_precede_entries(tmp_path: Path, peers: str, client: str
 
         # Start in the middle of the snapshot. zmq-raft does not respond to requests that start at its end.
         for offset in (100_001, len(SNAPSHOT) - 1):
-            items = list(served.client.request_entries(0, snapshot_offset=offset))
+            items = list(served.client.request_entries(0, snapshots=True, snapshot_offset=offset))
             check_chunks([item for item in items if isinstance(item, SnapshotChunk)], offset)
             assert [item for item in items if isinstance(item, LogEntry)] == found
 
@@ -247,8 +247,8 @@ def test_node_client_resumes_only_its_own_download_of_a_rewritten_snapshot(tmp_p
         for _ in range(2):
             assert run_command("snapshot", "-c", cluster.config, "1").returncode == 0
         with NodeClient(cluster.endpoints) as client:
-            assert [chunk.data for chunk in client.request_entries(0, snapshot_offset=2)] == [b"12345"]
-            assert [chunk.data for chunk in client.request_entries(0, snapshot_offset=2)] == [b"345"]
+            assert [chunk.data for chunk in client.request_entries(0, snapshots=True, snapshot_offset=2)] == [b"12345"]
+            assert [chunk.data for chunk in client.request_entries(0, snapshots=True, snapshot_offset=2)] == [b"345"]
 
 
 def check_chunks(chunks: list[SnapshotChunk], offset: int) -> None:

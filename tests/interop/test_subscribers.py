@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeSubscriber
 from support.process_cluster import SECRET
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
+from zmqraft.constants import DISCARD_MARKER
 from zmqraft.protocol import LogEntry, new_request_id
 
 #: The kind of the peers, and that of the subscriber.
@@ -103,6 +105,19 @@ def test_large_entries_and_long_gap(tmp_path: Path, peers: str, kind: str) -> No
             assert late.wait_index(last)[-1].index == last
         client.close()
         cluster.stop()
+
+
+def test_zmq_raft_subscriber_gets_marker_of_trimmed_log_as_snapshot(tmp_path: Path) -> None:
+    compact = {"discard": True, "keepBytes": 2000, "afterBytes": 100_000}
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": compact}
+    with MixedCluster(tmp_path, PYTHON, data=data) as cluster:
+        client = cluster.client()
+        last = max(update(client, 150, 1000 * "x").values())  # Enough for one compaction, but not for two.
+        wait_for(lambda: client.request_log_info().first_index > 1, "the compaction")
+        marker, *entries = cluster.enter_context(subscriber_of(NODE, cluster)).wait_index(last)
+        assert isinstance(marker, SnapshotChunk)
+        assert marker.data == DISCARD_MARKER
+        assert entries == list(client.request_entries(marker.index))
 
 
 def test_zmq_raft_peer_sub_with_zmqraft_leader(tmp_path: Path) -> None:

@@ -78,15 +78,18 @@ def update(client: ZmqRaftClient | ZmqRaftPeerClient) -> None:
         assert_type(index, int)
     with client.request_entries(previous_index=0, count=10) as entries:
         for entry in entries:
-            assert_type(entry, LogEntry | SnapshotChunk)
+            assert_type(entry, LogEntry)
 
 
 def read() -> Iterator[bytes]:
     with ZmqRaftSubscriber("127.0.0.1", secret="secret", last_index=0) as subscriber:
         for entry in subscriber:
-            assert_type(entry, LogEntry | SnapshotChunk)
-            if isinstance(entry, LogEntry):
-                yield entry.data
+            assert_type(entry, LogEntry)
+            yield entry.data
+    assert_type(ZmqRaftSubscriber.from_env().get(), LogEntry)
+    with ZmqRaftSubscriber("127.0.0.1", last_index="oldest", snapshots=True) as with_snapshots:
+        assert_type(with_snapshots.get(), LogEntry | SnapshotChunk)
+        assert_type(next(with_snapshots.request_entries(snapshots=True)), LogEntry | SnapshotChunk)
 
 
 def lead(client: ZmqRaftPeerClient) -> str | None:
@@ -129,10 +132,10 @@ async def in_asyncio(settings: Settings) -> None:
             assert_type(index, int)
         async with client.request_entries(linearizable=True) as entries:
             async for entry in entries:
-                assert_type(entry, LogEntry | SnapshotChunk)
+                assert_type(entry, LogEntry)
     async with zmqraft.asyncio.ZmqRaftSubscriber("127.0.0.1") as subscriber:
         async for entry in subscriber:
-            assert_type(entry, LogEntry | SnapshotChunk)
+            assert_type(entry, LogEntry)
 
 
 def use_objects(peer: Peer, store: KeyValue) -> None:

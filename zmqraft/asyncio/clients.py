@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
-from typing import Any, Self, cast
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, cast, overload
 
 from zmqraft.asyncio.loop_driver import LoopDriver, call_result
 from zmqraft.asyncio.submissions import SubmittedFuture, flush_in_loop
-from zmqraft.client.arguments import Bytes
+from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls
 from zmqraft.client.io.base import (
     ClusterClientBase,
     LogClientBase,
@@ -19,7 +19,7 @@ from zmqraft.client.io.base import (
     with_member,
     without_member,
 )
-from zmqraft.client.io.streams import NOT_READY, EntriesStream, UpdateInput, UpdatesStream, iterate
+from zmqraft.client.io.streams import NOT_READY, ChunkT, EntriesStream, UpdateInput, UpdatesStream, iterate
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
@@ -157,23 +157,47 @@ class RaftRequests(ZmqProtocolSocket):
             return self._stream_updates(_AsyncSource(aiter(updates)), in_flight, timeout)
         return self._stream_updates(UpdateInput(iter(updates)), in_flight, timeout)
 
+    @overload
     def request_entries(
         self,
         previous_index: int = 0,
         *,
         count: int | None = None,
+        snapshots: Literal[False] = False,
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> EntriesStream[Never]: ...
+
+    @overload
+    def request_entries(
+        self,
+        previous_index: int = 0,
+        *,
+        count: int | None = None,
+        snapshots: bool,
         snapshot_offset: int | None = None,
         linearizable: bool = False,
         timeout: float | None = None,
-    ) -> EntriesStream:
+    ) -> EntriesStream[SnapshotChunk]: ...
+
+    def request_entries(
+        self,
+        previous_index: int = 0,
+        *,
+        count: int | None = None,
+        snapshots: bool = False,
+        snapshot_offset: int | None = None,
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> EntriesStream[Any]:
         """Read the log, up to the leader's commit index at the time of the request.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_entries`.
 
         Returns:
-            An async iterator over snapshot chunks and entries.
+            An async iterator over the entries.
         """
-        return self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout)
+        return self._stream_entries(previous_index, count, snapshots, snapshot_offset, linearizable, timeout)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return a log index for a linearizable read.
@@ -327,7 +351,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         return await self._transfer_leadership(peer_id, timeout)
 
 
-class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
+class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
     """An endless async iterator over the committed entries of a cluster.
 
     It has the same guarantees and events as `zmqraft.client.ZmqRaftSubscriber`, and is also a `ZmqRaftClient`. Only one
@@ -336,28 +360,56 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     The arguments and errors are those of `zmqraft.client.ZmqRaftSubscriber`. It needs a running event loop.
     """
 
-    async def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
+    if TYPE_CHECKING:
+
+        @overload
+        def __init__(
+            self: ZmqRaftSubscriber[Never],
+            urls: Urls,
+            options: ClientOptions | None = None,
+            *,
+            last_index: int | Literal["oldest"] = 0,
+            last_term: int | None = None,
+            snapshots: Literal[False] = False,
+            **keywords: Unpack[ClientKeywords],
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: ZmqRaftSubscriber[SnapshotChunk],
+            urls: Urls,
+            options: ClientOptions | None = None,
+            *,
+            last_index: int | Literal["oldest"] = 0,
+            last_term: int | None = None,
+            snapshots: bool,
+            **keywords: Unpack[ClientKeywords],
+        ) -> None: ...
+
+        def __init__(self, *arguments: Any, **keywords: Any) -> None: ...
+
+    async def get(self, timeout: float | None = None) -> LogEntry | ChunkT:
         """Return the next entry or snapshot chunk.
 
         The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get`.
         """
         return await self._reader.entry(timeout)
 
-    async def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
+    async def get_batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get_batch`.
         """
         return await self._reader.batch(timeout)
 
-    def batches(self) -> AsyncIterator[EntryBatch | SnapshotChunk]:
+    def batches(self) -> AsyncIterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
         return iterate(lambda: self._read_or_stop(self._reader.batch()))
 
-    def __aiter__(self) -> AsyncIterator[LogEntry | SnapshotChunk]:
+    def __aiter__(self) -> AsyncIterator[LogEntry | ChunkT]:
         return self
 
-    async def __anext__(self) -> LogEntry | SnapshotChunk:
+    async def __anext__(self) -> LogEntry | ChunkT:
         return await self._read_or_stop(self._reader.entry())
 
 

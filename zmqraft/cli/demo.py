@@ -266,7 +266,7 @@ def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
 
 def _collect(subscriber: ZmqRaftSubscriber, received: list[LogEntry]) -> None:
     with contextlib.suppress(ZmqRaftError):
-        received.extend(item for item in subscriber if isinstance(item, LogEntry))
+        received.extend(subscriber)
 
 
 def _read_log(directory: Path) -> Iterator[LogEntry]:

@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from itertools import islice
 
 import click
 
@@ -17,6 +16,7 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output, encode_data, notice
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
+from zmqraft.errors import EntriesCompactedError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.request_id import new_request_id
 
@@ -107,7 +107,9 @@ def _append(
 
 @log.command()
 @click.option("-f", "--follow", is_flag=True, help="Then wait for new entries.")
-@click.option("--from", "first", type=click.IntRange(min=1), default=1, metavar="INDEX", help="Start here.")
+@click.option(
+    "--from", "first", type=click.IntRange(min=1), metavar="INDEX", help="Start here, not at the oldest entry."
+)
 @click.option(
     "--last-term",
     type=click.IntRange(min=0),
@@ -122,35 +124,69 @@ def _append(
 def read(
     cluster: ClusterAddress,
     follow: bool,
-    first: int,
+    first: int | None,
     last_term: int | None,
     count: int | None,
     all_types: bool,
     raw: bool,
     as_json: bool,
 ) -> None:
-    """Print the committed entries, one per line."""
+    """Print the committed entries, one per line.
+
+    Starts at the oldest entry that is still in the log. Fails if the entry at --from, or a later one, was compacted
+    before it was read. With --json, the state machine's snapshot is printed in place of such entries.
+    """
     if as_json and raw:
         raise click.UsageError("--json and --raw cannot be combined")
     output = Output()
-    with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, last_term=last_term, **cluster.credentials) as entries:
-        # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
-        commit_index = entries.request_log_info(timeout=cluster.timeout).commit_index
-        last_index = math.inf if follow else commit_index
-        if last_term is not None and not _may_contain(entries, first - 1, last_term, commit_index, cluster.timeout):
-            # The log lacks the entry that --last-term describes. The subscriber raises the error for that, but only
-            # when it is read. So enter the loop below, even though there is no entry to print.
-            last_index = max(last_index, first)
-        if count is not None:
-            last_index = min(last_index, first - 1 + count)
+    with ZmqRaftSubscriber(
+        cluster.urls,
+        last_index="oldest" if first is None else first - 1,
+        last_term=last_term,
+        snapshots=as_json,
+        **cluster.credentials,
+    ) as entries:
+        last_index = _end_index(entries, first, last_term, follow, cluster.timeout)
         while entries.last_index < last_index:
-            item = entries.get(timeout=None if follow else cluster.timeout)
+            item = _next_item(entries, None if follow else cluster.timeout)
+            if first is None:
+                first = item.index
+            if count is not None:
+                last_index = min(last_index, first - 1 + count)
             if isinstance(item, SnapshotChunk):
-                _print_chunk(output, item, as_json)
+                _print_chunk(output, item)
             elif item.is_state or all_types:
                 _print_entry(output, item, as_json, raw)
             if follow:
                 output.flush()
+
+
+def _end_index(client: ZmqRaftClient, first: int | None, last_term: int | None, follow: bool, timeout: float) -> float:
+    """Return the index up to which to read. Without ``first``, also report the entries that will be skipped."""
+    # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
+    info = client.request_log_info(timeout=timeout)
+    if first is None and info.first_index > 1:
+        notice(f"entries up to {info.first_index - 1} were compacted")
+    if follow:
+        return math.inf
+    if first is None:
+        return info.commit_index if info.first_index <= info.commit_index else 0
+    if last_term is not None and not _may_contain(client, first - 1, last_term, info.commit_index, timeout):
+        # The log lacks the entry that --last-term describes. The subscriber raises the error for that, but only when
+        # it is read. So read, even though there is no entry to print.
+        return max(info.commit_index, first)
+    return info.commit_index
+
+
+def _next_item(entries: ZmqRaftSubscriber[SnapshotChunk], timeout: float | None) -> LogEntry | SnapshotChunk:
+    try:
+        return entries.get(timeout)
+    except EntriesCompactedError as error:
+        raise click.ClickException(
+            f"entries {error.first_index} to {error.last_index} were compacted. To skip them, pass --from "
+            f"{error.last_index + 1} --last-term {error.last_term}. To print the state machine's snapshot instead, "
+            "pass --json; a plain log has none"
+        ) from error
 
 
 def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> None:
@@ -171,14 +207,14 @@ def _may_contain(client: ZmqRaftClient, index: int, term: int, commit_index: int
     # checks the term by itself.
     if index == 0 or index < commit_index:
         return True
-    with client.request_entries(index - 1, count=1, timeout=timeout) as items:
-        return all(item.term == term for item in islice(items, 1))
+    try:
+        with client.request_entries(index - 1, count=1, timeout=timeout) as entries:
+            return all(entry.term == term for entry in entries)
+    except EntriesCompactedError as error:
+        return error.last_term == term
 
 
-def _print_chunk(output: Output, chunk: SnapshotChunk, as_json: bool) -> None:
-    if as_json:
-        record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
-        # Always use base64, because a chunk of text may end in the middle of a character.
-        output.json({"snapshot": record, **encode_data(chunk.data, "base64")})
-    elif chunk.offset == 0:
-        notice(f"entries up to {chunk.index} were compacted; use --json to print the snapshot ({chunk.size} bytes)")
+def _print_chunk(output: Output, chunk: SnapshotChunk) -> None:
+    record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
+    # Always use base64, because a chunk of text may end in the middle of a character.
+    output.json({"snapshot": record, **encode_data(chunk.data, "base64")})

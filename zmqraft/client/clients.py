@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, Unpack, cast, overload
 
-from zmqraft.client.arguments import Bytes
+from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls
 from zmqraft.client.io import streams
 from zmqraft.client.io.base import (
     ClusterClientBase,
@@ -24,6 +24,7 @@ from zmqraft.client.io.base import (
     without_member,
 )
 from zmqraft.client.io.io_thread import IoThread, result_or_cancel
+from zmqraft.client.io.streams import ChunkT
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -77,11 +78,11 @@ class _BlockingStream(Generic[_T]):
         self.close()
 
 
-class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
+class EntriesStream(_BlockingStream["LogEntry | ChunkT"], Generic[ChunkT]):
     """An iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
-    It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover. If
-    the requested entries have been compacted, it first yields the snapshot as `SnapshotChunk` objects. It ends at the
+    It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover.
+    With ``snapshots=True``, it yields `SnapshotChunk` objects in place of compacted entries. It ends at the
     leader's commit index at the time of the request.
 
     Only one thread may iterate, but any thread may call `close`. If you may stop before the end, use a ``with`` block
@@ -90,11 +91,12 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
     Raises:
         RequestTimeoutError: The timeout expired before the end of the stream.
         NotLeaderError: This is a single-peer client, and its peer is not the leader.
+        EntriesCompactedError: The next entries are no longer in the log.
         OutOfOrderError: The peer skipped entries.
         ClosedError: The stream or the client was closed.
     """
 
-    _stream: streams.EntriesStream
+    _stream: streams.EntriesStream[ChunkT]
 
     @property
     def last_index(self) -> int:
@@ -104,14 +106,14 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
         """
         return self._stream.last_index
 
-    def __next__(self) -> LogEntry | SnapshotChunk:
+    def __next__(self) -> LogEntry | ChunkT:
         # Most entries come from a batch that has already arrived, which needs no coroutine.
         entry = self._stream.next_entry()
         if entry is not None:
             return entry
         return super().__next__()
 
-    def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
+    def batches(self) -> Iterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
         return iterate(self._stream.next_batch)
 
@@ -351,24 +353,48 @@ class RaftRequests(ZmqProtocolSocket):
         source = streams.UpdateInput(iter(updates))
         return UpdatesStream(self._stream_updates(source, in_flight, timeout))
 
+    @overload
     def request_entries(
         self,
         previous_index: int = 0,
         *,
         count: int | None = None,
+        snapshots: Literal[False] = False,
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> EntriesStream[Never]: ...
+
+    @overload
+    def request_entries(
+        self,
+        previous_index: int = 0,
+        *,
+        count: int | None = None,
+        snapshots: bool,
         snapshot_offset: int | None = None,
         linearizable: bool = False,
         timeout: float | None = None,
-    ) -> EntriesStream:
+    ) -> EntriesStream[SnapshotChunk]: ...
+
+    def request_entries(
+        self,
+        previous_index: int = 0,
+        *,
+        count: int | None = None,
+        snapshots: bool = False,
+        snapshot_offset: int | None = None,
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> EntriesStream[Any]:
         """Read the log, up to the leader's commit index at the time of the request.
 
         A zmq-raft leader stops at its last applied index.
 
-        If the entries after ``previous_index`` have been compacted, the stream starts with the snapshot.
-
         Args:
             previous_index: The index after which to start. 0 reads from the beginning.
             count: The maximum number of entries, or None for no limit.
+            snapshots: Whether to yield the snapshot, as `SnapshotChunk` objects, in place of entries that have been
+                compacted. By default, iteration raises `~zmqraft.errors.EntriesCompactedError` instead.
             snapshot_offset: The number of snapshot bytes that you already have, to resume an interrupted download.
                 This client cannot verify that they are from the same snapshot. If the leader has changed or
                 ``zmqraft snapshot`` has run since, start over.
@@ -377,13 +403,15 @@ class RaftRequests(ZmqProtocolSocket):
             timeout: The time limit of the whole stream in seconds. Defaults to the ``timeout`` option of the client.
 
         Returns:
-            An iterator over snapshot chunks and entries. `EntriesStream` lists the errors that it raises.
+            An iterator over the entries. `EntriesStream` lists the errors that it raises.
 
         Raises:
-            LocalProtocolError: An integer argument is out of range.
+            LocalProtocolError: An integer is out of range, or ``snapshot_offset`` is given without ``snapshots``.
             ClosedError: The client is closed.
         """
-        return EntriesStream(self._stream_entries(previous_index, count, snapshot_offset, linearizable, timeout))
+        return EntriesStream(
+            self._stream_entries(previous_index, count, snapshots, snapshot_offset, linearizable, timeout)
+        )
 
     def read_index(self, *, timeout: float | None = None) -> int:
         """Return a log index for a linearizable read.
@@ -669,17 +697,19 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         return run(self._transfer_leadership(peer_id, timeout))
 
 
-class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
+class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
     """An endless iterator over the committed entries of a cluster.
 
     It yields `~zmqraft.protocol.LogEntry` objects of all types in log order, without gaps or duplicates, even across
-    failovers and lost messages. If the entries after ``last_index`` have been compacted, it first yields the snapshot
-    as `SnapshotChunk` objects::
+    failovers and lost messages::
 
         with ZmqRaftSubscriber("10.0.0.1", secret="demo") as subscriber:
-            for item in subscriber:
-                if isinstance(item, LogEntry) and item.is_state:
-                    print(item.index, item.data)
+            for entry in subscriber:
+                if entry.is_state:
+                    print(entry.index, entry.data)
+
+    Compaction keeps only the newest entries (``data.compact.keepBytes``). If the subscriber needs an older entry,
+    reading raises `~zmqraft.errors.EntriesCompactedError`.
 
     A recovery or a restore can discard committed entries and reuse their indexes. So reading raises
     `~zmqraft.errors.HistoryLostError` if the cluster that the subscriber has followed is replaced by another cluster,
@@ -700,9 +730,13 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
-        last_index: The index of the last entry that you already have. Iteration starts after it.
+        last_index: The index of the last entry that you already have. Iteration starts after it. With ``"oldest"``, it
+            starts at the oldest entry that is still in the log, and never with a snapshot.
         last_term: The ``term`` of that entry or snapshot. Pass it whenever you resume. The subscriber needs the term
             to tell whether the log is still the one that you have read.
+        snapshots: Whether to yield the state machine's snapshot, as `SnapshotChunk` objects, in place of entries that
+            have been compacted. The subscriber's type is then ``ZmqRaftSubscriber[SnapshotChunk]``. For type checkers,
+            call ``from_config`` and ``from_env`` on that type.
         options: Client options. Defaults to ``ClientOptions()``.
         **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
             ``options``.
@@ -712,7 +746,35 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         LocalProtocolError: ``last_index`` or ``last_term`` is out of range.
     """
 
-    def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
+    if TYPE_CHECKING:
+
+        @overload
+        def __init__(
+            self: ZmqRaftSubscriber[Never],
+            urls: Urls,
+            options: ClientOptions | None = None,
+            *,
+            last_index: int | Literal["oldest"] = 0,
+            last_term: int | None = None,
+            snapshots: Literal[False] = False,
+            **keywords: Unpack[ClientKeywords],
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: ZmqRaftSubscriber[SnapshotChunk],
+            urls: Urls,
+            options: ClientOptions | None = None,
+            *,
+            last_index: int | Literal["oldest"] = 0,
+            last_term: int | None = None,
+            snapshots: bool,
+            **keywords: Unpack[ClientKeywords],
+        ) -> None: ...
+
+        def __init__(self, *arguments: Any, **keywords: Any) -> None: ...
+
+    def get(self, timeout: float | None = None) -> LogEntry | ChunkT:
         """Return the next entry or snapshot chunk.
 
         Args:
@@ -720,6 +782,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
+            EntriesCompactedError: The next entries are no longer in the log.
             HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
@@ -728,7 +791,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             return entry
         return run(self._reader.entry(timeout))
 
-    def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
+    def get_batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         Args:
@@ -736,19 +799,20 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
+            EntriesCompactedError: The next entries are no longer in the log.
             HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
         return run(self._reader.batch(timeout))
 
-    def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
+    def batches(self) -> Iterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
         return iterate(lambda: self._read_or_stop(self._reader.batch()))
 
-    def __iter__(self) -> Iterator[LogEntry | SnapshotChunk]:
+    def __iter__(self) -> Iterator[LogEntry | ChunkT]:
         return self
 
-    def __next__(self) -> LogEntry | SnapshotChunk:
+    def __next__(self) -> LogEntry | ChunkT:
         entry = self._reader.next_entry()
         if entry is not None:
             return entry

@@ -21,6 +21,7 @@ from zmqraft.errors import (
     ClosedError,
     ConfigUpdateRefusedError,
     DiskFullError,
+    EntriesCompactedError,
     LocalProtocolError,
     RequestExpiredError,
     RequestTimeoutError,
@@ -493,17 +494,36 @@ class TestOtherRequests:
 
 
 class TestEntries:
+    def test_gap_raises_at_every_read(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario(client: Any) -> None:
+            async with (
+                client.request_entries(3) as entries,
+                clients.ZmqRaftSubscriber(scripted.urls, secret=SECRET, last_index=3) as subscriber,
+            ):
+                for read in 2 * (entries.__anext__, subscriber.get, subscriber.get_batch):
+                    with pytest.raises(EntriesCompactedError, match="entries 4 to 10") as caught:
+                        await read()
+            after_gap = {"last_index": caught.value.last_index, "last_term": caught.value.last_term}
+            for start in (after_gap, {"last_index": "oldest"}, {"last_index": "oldest", "snapshots": True}):
+                async with clients.ZmqRaftSubscriber(scripted.urls, secret=SECRET, **start) as subscriber:
+                    assert await subscriber.get(LONG_S) == scripted.log[10]
+
+        scripted.fill(20)
+        scripted.first_index = 11
+        scripted.snapshot = bytes(5000)
+        with_client(clients, scripted, scenario)
+
     def test_snapshot_precedes_entries(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
-            async with client.request_entries(3) as entries:
+            async with client.request_entries(3, snapshots=True) as entries:
                 items = [item async for item in entries]
             chunks = [item for item in items if isinstance(item, SnapshotChunk)]
             assert b"".join(chunk.data for chunk in chunks) == scripted.snapshot
             assert {(chunk.index, chunk.term, chunk.size) for chunk in chunks} == {(10, 1, 5120)}
             assert items[len(chunks) :] == scripted.log[10:]
-            async with client.request_entries(3, snapshot_offset=5000) as entries:
+            async with client.request_entries(3, snapshots=True, snapshot_offset=5000) as entries:
                 assert (await entries.__anext__()).data == scripted.snapshot[5000:]
-            async with clients.ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
+            async with clients.ZmqRaftSubscriber(scripted.urls, secret=SECRET, snapshots=True) as subscriber:
                 assert [await subscriber.get(LONG_S) for _ in chunks] == chunks
                 assert subscriber.last_index == 10
                 assert [await subscriber.get(LONG_S) for _ in range(10)] == scripted.log[10:]

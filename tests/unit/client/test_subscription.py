@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from dataclasses import dataclass
+from typing import Literal
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from support.session_driver import GRACE_S, SECRET, URLS, Driver, Sent, entry_frames
-from zmqraft.client.session.entries_request import item_size
+from zmqraft.client.session.entries_request import Snapshots, item_size
 from zmqraft.client.session.splicer import Splicer
 from zmqraft.client.session.subscription import Broadcast, PeerBroadcast, Subscription
-from zmqraft.constants import CAPABILITIES, READ_INDEX
-from zmqraft.errors import ClosedError, HistoryLostError
+from zmqraft.constants import CAPABILITIES, DISCARD_MARKER, READ_INDEX
+from zmqraft.errors import ClosedError, EntriesCompactedError, HistoryLostError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 from zmqraft.protocol.schema import Protocols
@@ -32,10 +34,18 @@ class Harness:
     """A subscription and its session. Unless ``slow`` is set, every item is consumed immediately."""
 
     def __init__(
-        self, last_index: int = 0, *, last_term: int | None = None, slow: bool = False, buffer_size_max: int = 1 << 20
+        self,
+        last_index: int | Literal["oldest"] = 0,
+        *,
+        snapshots: Snapshots = Snapshots.WITH_STATE,
+        last_term: int | None = None,
+        slow: bool = False,
+        buffer_size_max: int = 1 << 20,
     ) -> None:
         self.driver = Driver.following()
         self.slow = slow
+        #: The peer at the other end of each connection. Its replacement needs a new connection.
+        self.links: dict[int, Leader] = {}
         self.items: list[EntriesItem] = []
         self.error: BaseException | None = None
         self.subscription = Subscription(
@@ -43,6 +53,7 @@ class Harness:
             self,
             last_index=last_index,
             last_term=last_term,
+            snapshots=snapshots,
             idle_timeout_s=IDLE_TIMEOUT_S,
             retry_delay_s=GRACE_S,
             buffer_size_max=buffer_size_max,
@@ -122,6 +133,7 @@ def subscribed(last_index: int = 0, *, slow: bool = False, size: int = 1 << 20) 
     """Return a harness whose subscription is connected and up to date."""
     harness = Harness(last_index, slow=slow, buffer_size_max=size)
     fetch = harness.find_leader()
+    harness.publish(last_index)
     harness.empty_reply(fetch, last_index)
     for message in harness.read():
         harness.empty_reply(message, last_index)
@@ -268,13 +280,21 @@ class Leader:
         driver.reply(message, Protocols.REQUEST_ENTRIES, LAST, None, last, [entry.to_bytes() for entry in entries])
 
 
+class WithoutPublisher(Leader):
+    def reply(self, driver: Driver, message: Sent) -> None:
+        if message.type != b"*":
+            super().reply(driver, message)
+
+
 def serve(harness: Harness, peers: Leader | dict[str, Leader], seconds: float = 5.0) -> None:
     """Answer the subscriber at every address, or only at those of some peers. Nothing is published."""
     by_url = dict.fromkeys(URLS.values(), peers) if isinstance(peers, Leader) else {URLS[k]: peers[k] for k in peers}
     for _ in range(int(seconds / 0.05)):
         for message in harness.read():
             if message.url in by_url and message.url == harness.driver.session.url:
-                by_url[message.url].reply(harness.driver, message)
+                peer = by_url[message.url]
+                if harness.links.setdefault(harness.driver.session.link, peer) is peer:
+                    peer.reply(harness.driver, message)
         harness.advance(0.05)
 
 
@@ -387,6 +407,7 @@ class TestEvents:
         harness.entries(fetch, LAST, 1, 3)
         assert (events, harness.subscription.is_fresh) == ([("fresh",)], True)
         harness.publish(4, 4)
+        harness.read()  # a poll, which the broadcast has cancelled
         harness.publish(6, 6)  # the message with entry 5 was lost
         assert events[1:] == [("stale", 6)]
         harness.entries(harness.read_one(b"<"), LAST, 5, 5)
@@ -404,11 +425,6 @@ class TestEvents:
         assert harness.subscription.is_fresh
 
     def test_polling_subscriber_is_stale_only_while_cut_off(self) -> None:
-        class WithoutPublisher(Leader):
-            def reply(self, driver: Driver, message: Sent) -> None:
-                if message.type != b"*":
-                    super().reply(driver, message)
-
         harness, events = Harness(), []
         for name in ("fresh", "stale"):
             harness.subscription.on(name, lambda *_, name=name: events.append(name))
@@ -503,6 +519,72 @@ class TestOrder:
         assert harness.items == []
         harness.publish(1, 1)
         assert harness.indexes == [1]
+
+
+class TestPolling:
+    def test_asks_again_at_once_after_entries(self) -> None:
+        harness = Harness()
+        harness.entries(harness.find_leader(url=None), LAST, 1, 3)
+        harness.empty_reply(harness.read_one(b"<"), 3)
+        assert harness.read() == []
+
+    def test_notices_each_burst_after_quiet_time_while_other_members_are_down(self) -> None:
+        harness = Harness()
+        leader = WithoutPublisher([])
+        for _ in range(30):
+            serve(harness, {"1": leader}, 0.7)
+            leader.terms.append(1)
+            serve(harness, {"1": leader}, 0.25)
+            assert len(harness.indexes) == len(leader.terms)
+
+    def test_polls_only_while_cut_off_from_publisher(self, harness: Harness) -> None:
+        harness.advance(0.4)
+        assert harness.read() == []
+        harness.subscription.on_disconnect()
+        harness.entries(harness.read_one(b"<"), LAST, 1, 3)
+        harness.read_one(b"<")
+
+
+class TestCompaction:
+    def test_first_chunk_ends_download_and_feed(self) -> None:
+        harness = Harness(snapshots=Snapshots.NONE)
+        fetch = harness.find_leader()
+        harness.driver.reply(fetch, Protocols.REQUEST_ENTRIES, MORE, None, 2, entry_frames(1, 2))
+        harness.driver.reply(fetch, Protocols.REQUEST_ENTRIES, SNAPSHOT, [0, 10**9, 7], 100, [b"abcd"])
+        assert harness.read_one(b"<").arguments[-1] == b"\x00"
+        error = pickle.loads(pickle.dumps(harness.error))
+        assert (error.first_index, error.last_index, error.last_term) == (3, 100, 7)
+        assert harness.items == [batch(1, 2)]
+
+    def test_no_gap_if_broadcast_had_the_entries(self) -> None:
+        harness = Harness(snapshots=Snapshots.NONE)
+        fetch = harness.find_leader()
+        harness.publish(3, 1)
+        harness.driver.reply(fetch, Protocols.REQUEST_ENTRIES, SNAPSHOT, [0, 1, 1], 3, [b"s"])
+        harness.publish(4, 4)
+        assert (harness.error, harness.indexes) == (None, [1, 2, 3, 4])
+
+    @pytest.mark.parametrize("size", [1, 20, 100])
+    @pytest.mark.parametrize("data", [DISCARD_MARKER, DISCARD_MARKER[:-1] + b"!"], ids=["marker", "state"])
+    def test_marker_is_gap_in_any_chunks(self, data: bytes, size: int) -> None:
+        harness = Harness()
+        fetch = harness.find_leader()
+        for offset in range(0, len(data), size):
+            chunk = data[offset : offset + size]
+            harness.driver.reply(fetch, Protocols.REQUEST_ENTRIES, SNAPSHOT, [offset, len(data), 1], 9, [chunk])
+            harness.read_one(b"<")
+        if data == DISCARD_MARKER:
+            assert (type(harness.error), harness.items) == (EntriesCompactedError, [])
+        else:
+            assert (harness.error, harness.items) == (None, [SnapshotChunk(9, 1, 0, len(data), data)])
+
+    @pytest.mark.parametrize("snapshot_index", [0, 2])
+    def test_oldest_skips_only_at_start(self, snapshot_index: int) -> None:
+        harness = Harness("oldest", snapshots=Snapshots.NONE)
+        serve(harness, Leader([1] * 4, snapshot_index=snapshot_index))
+        serve(harness, Leader([1] * 9, snapshot_index=6))
+        assert harness.indexes == [1, 2, 3, 4][snapshot_index:]
+        assert "entries 5 to 6" in str(harness.error)
 
 
 class TestSlowConsumer:

@@ -15,7 +15,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Self, TypeVar, Unpack, cast
+from typing import Any, ClassVar, Generic, Literal, Self, TypeVar, Unpack, cast
 
 from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import (
@@ -28,12 +28,12 @@ from zmqraft.client.arguments import (
 )
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.requester import CallQueue, Requester, new_session
-from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
+from zmqraft.client.io.streams import ChunkT, EntriesStream, EntryReader, UpdateInput, UpdatesStream
 from zmqraft.client.io.submissions import Submissions
 from zmqraft.client.io.updates import Update
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.calls import apply_request, query_request
-from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
+from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, Snapshots, item_size
 from zmqraft.client.session.requests import (
     ClusterInfo,
     ClusterInfoRequest,
@@ -55,6 +55,7 @@ from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
     ConfigurationError,
+    LocalProtocolError,
     RequestError,
     RequestTimeoutError,
 )
@@ -253,17 +254,21 @@ class LogClientBase:
         self,
         previous_index: int,
         count: int | None,
+        snapshots: bool,
         snapshot_offset: int | None,
         linearizable: bool,
         timeout: float | None,
-    ) -> EntriesStream:
+    ) -> EntriesStream[Any]:
         check_integer("previous_index", previous_index, lowest=0)
         if count is not None:
             check_integer("count", count, lowest=1)
         if snapshot_offset is not None:
             check_integer("snapshot_offset", snapshot_offset, lowest=0)
+            if not snapshots:
+                raise LocalProtocolError("snapshot_offset requires snapshots=True")
+        accepted = Snapshots.WITH_STATE if snapshots else Snapshots.NONE
         request_type = LinearizableEntriesRequest if linearizable else EntriesRequest
-        request = request_type(self._secret, EntriesFlow(previous_index, count, snapshot_offset))
+        request = request_type(self._secret, EntriesFlow(previous_index, count, snapshot_offset), snapshots=accepted)
         request.deadline = self._requester.deadline(timeout)
         return EntriesStream(self._driver, self._session, request)
 
@@ -417,43 +422,48 @@ class _Subscriber(LogClientBase):
             raise StopAsyncIteration from None
 
 
-class SubscriberBase(_Subscriber):
+class SubscriberBase(_Subscriber, Generic[ChunkT]):
     """Base class of the blocking and asyncio `ZmqRaftSubscriber`."""
 
     event_names: tuple[str, ...] = ("fresh", "stale", "pulse", "timeout")
     _feed: Subscription
+    # What ``snapshots=True`` stands for.
+    _accepted_snapshots = Snapshots.WITH_STATE
 
     def __init__(
         self,
         urls: Urls,
         options: ClientOptions | None = None,
         *,
-        last_index: int = 0,
+        last_index: int | Literal["oldest"] = 0,
         last_term: int | None = None,
+        snapshots: bool = False,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
-        check_integer("last_index", last_index, lowest=0)
+        if last_index != "oldest":
+            check_integer("last_index", last_index, lowest=0)
         if last_term is not None:
             check_integer("last_term", last_term, lowest=0)
         super().__init__(urls, options, **keywords)
         options = self._options
         queue: ItemQueue[EntriesItem] = ItemQueue(self._driver)
-        self._reader = EntryReader(queue, last_index)
         feed = Subscription(
             self._session,
             queue,
             last_index=last_index,
             last_term=last_term,
+            snapshots=self._accepted_snapshots if snapshots else Snapshots.NONE,
             idle_timeout_s=options.broadcast_timeout,
             retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,
         )
+        self._reader: EntryReader[ChunkT] = EntryReader(queue, feed.start_index)
         self._attach(queue, feed, item_size)
 
     @property
     def last_index(self) -> int:
         """The index of the last entry returned, or of the snapshot once its last chunk has been returned."""
-        return self._reader.last_index
+        return max(self._reader.last_index, self._feed.start_index)
 
     @property
     def last_update_log_index(self) -> int:

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, cast
 
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.updates import Batch, Update, UpdateQueue
@@ -31,6 +31,14 @@ _PIPELINE_DEPTH = 4
 _NO_INDEX = 0
 
 _T = TypeVar("_T")
+
+# What a reader yields besides entries: `SnapshotChunk` with ``snapshots=True``, and otherwise nothing.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    ChunkT = typing_extensions.TypeVar("ChunkT", bound=SnapshotChunk, default=Never)
+else:
+    ChunkT = TypeVar("ChunkT")
 
 
 async def iterate(read: Callable[[], Awaitable[_T]]) -> AsyncIterator[_T]:
@@ -67,7 +75,7 @@ class Stream(ABC, Generic[_T]):
 # --- entries --------------------------------------------------------------------------------------------------------
 
 
-class EntryReader:
+class EntryReader(Generic[ChunkT]):
     """Reads a queue of entry batches and snapshot chunks. Entries can be read singly, in batches, or in both ways."""
 
     def __init__(self, queue: ItemQueue[EntriesItem], last_index: int) -> None:
@@ -87,7 +95,7 @@ class EntryReader:
         self.last_index = entry.index
         return entry
 
-    async def entry(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
+    async def entry(self, timeout: float | None = None) -> LogEntry | ChunkT:
         """Return the next entry or chunk. For the errors, see `ItemQueue.get`."""
         while (entry := self.next_entry()) is None:
             chunk = await self._next_item(timeout)
@@ -95,7 +103,7 @@ class EntryReader:
                 return chunk
         return entry
 
-    async def batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
+    async def batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the rest of the current batch, or the next batch or chunk."""
         while self._position == len(self._batch):
             chunk = await self._next_item(timeout)
@@ -106,19 +114,19 @@ class EntryReader:
         self.last_index = rest.last_index
         return rest
 
-    async def _next_item(self, timeout: float | None) -> SnapshotChunk | None:
+    async def _next_item(self, timeout: float | None) -> ChunkT | None:
         """Advance to the next batch. If the next item is a snapshot chunk, return it instead."""
         item = await self._queue.get(timeout)
         if isinstance(item, SnapshotChunk):
             if item.is_last:
                 self.last_index = item.index
-            return item
+            return cast(ChunkT, item)
         self._batch = item
         self._position = 0
         return None
 
 
-class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
+class EntriesStream(Stream["LogEntry | ChunkT"], Generic[ChunkT]):
     """An async iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
     It has the same ordering guarantees and raises the same errors as `zmqraft.client.EntriesStream`. Only one task may
@@ -134,7 +142,7 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
         # The peer sends more only when the request acknowledges an item that the consumer has read.
         acknowledge = partial(request.consumed, session)
         self._queue.on_consume = lambda _: driver.call_if_open(acknowledge)
-        self._reader = EntryReader(self._queue, request.flow.previous_index)
+        self._reader: EntryReader[ChunkT] = EntryReader(self._queue, request.flow.previous_index)
         #: Returns the next entry of the current batch without waiting, or None.
         self.next_entry = self._reader.next_entry
         driver.call(partial(session.start, request))
@@ -144,14 +152,14 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
         """The index of the last entry returned, or of the snapshot once its last chunk has been returned."""
         return self._reader.last_index
 
-    async def __anext__(self) -> LogEntry | SnapshotChunk:
+    async def __anext__(self) -> LogEntry | ChunkT:
         return await self._reader.entry()
 
-    async def next_batch(self) -> EntryBatch | SnapshotChunk:
+    async def next_batch(self) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk, or raise `StopAsyncIteration` at the end."""
         return await self._reader.batch()
 
-    def batches(self) -> AsyncIterator[EntryBatch | SnapshotChunk]:
+    def batches(self) -> AsyncIterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
         return iterate(self.next_batch)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
+from enum import Enum, auto
 from typing import Any, Protocol
 
 from zmqraft.client.session.requests import (
@@ -21,6 +23,7 @@ from zmqraft.client.session.requests import (
 )
 from zmqraft.constants import (
     CAPABILITIES,
+    DISCARD_MARKER,
     ENTRIES_LAST,
     ENTRIES_MORE,
     ENTRIES_NOT_LEADER,
@@ -29,7 +32,7 @@ from zmqraft.constants import (
     REQUEST_CONFIG,
     REQUEST_ENTRIES_TTL,
 )
-from zmqraft.errors import NotSupportedError, OutOfOrderError, RemoteProtocolError
+from zmqraft.errors import EntriesCompactedError, NotSupportedError, OutOfOrderError, RemoteProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, Position, Received, SnapshotChunk, encode_position
 from zmqraft.protocol.schema import Protocols
 
@@ -48,6 +51,15 @@ class StreamSink(ResultSink, Protocol):
         """Receive an item, without raising. Once the item has been read, call the producer's ``consumed`` method."""
 
 
+class Snapshots(Enum):
+    """The snapshots that a reader accepts in place of entries. Any other snapshot is an `EntriesCompactedError`."""
+
+    NONE = auto()
+    #: All except the marker of a plain log that has discarded entries.
+    WITH_STATE = auto()
+    ALL = auto()
+
+
 class EntriesRequest(Request):
     """RequestEntries: a stream of snapshot chunks and entries. The result is None once the stream is complete.
 
@@ -56,14 +68,30 @@ class EntriesRequest(Request):
     under a new message id once the buffer has drained.
     """
 
-    __slots__ = ("_active_at", "_buffered", "_buffered_size", "_link", "_secret", "_streaming", "_url", "flow")
+    __slots__ = (
+        "_active_at",
+        "_buffered",
+        "_buffered_size",
+        "_held",
+        "_link",
+        "_secret",
+        "_snapshots",
+        "_streaming",
+        "_url",
+        "flow",
+    )
 
     sink: StreamSink
 
-    def __init__(self, secret: bytes, flow: EntriesFlow, sink: StreamSink | None = None) -> None:
+    def __init__(
+        self, secret: bytes, flow: EntriesFlow, sink: StreamSink | None = None, snapshots: Snapshots = Snapshots.ALL
+    ) -> None:
         super().__init__([b""], NO_SINK if sink is None else sink)
         self._secret = secret
         self.flow = flow
+        self._snapshots = snapshots
+        #: The bytes so far of a snapshot that may turn out to be the marker.
+        self._held = b""
         #: Whether a stream is open under the current message id.
         self._streaming = False
         #: The session's connection number (`ClientSession.link`) and URL when the stream was last opened.
@@ -102,7 +130,7 @@ class EntriesRequest(Request):
         self._active_at = now
         try:
             received = self._receive(status, value, index, parts)
-        except OutOfOrderError as error:
+        except (OutOfOrderError, EntriesCompactedError) as error:
             session.fail(self, error)
             return
         self._handle_received(received, status, session, now)
@@ -134,8 +162,34 @@ class EntriesRequest(Request):
         if status in (ENTRIES_LAST, ENTRIES_MORE):
             return self.flow.receive_entries(status, value, index, parts)
         if status == ENTRIES_SNAPSHOT:
-            return self.flow.receive_chunk(value, index, parts)
+            return self._receive_chunk(value, index, parts)
         raise RemoteProtocolError(f"RequestEntries reply: unknown status {status}")
+
+    def _receive_chunk(self, value: object, index: int | None, parts: list[bytes]) -> Received:
+        """Handle a chunk. One that may be part of the marker is held back until its snapshot is complete.
+
+        Raises:
+            EntriesCompactedError: The reader does not accept this snapshot.
+        """
+        first_index = self.flow.previous_index + 1
+        received = self.flow.receive_chunk(value, index, parts)
+        chunk = received.item
+        if not isinstance(chunk, SnapshotChunk) or self._snapshots is Snapshots.ALL:
+            return received
+        if self._snapshots is Snapshots.NONE:
+            raise EntriesCompactedError(first_index, chunk.index, chunk.term)
+        if chunk.size != len(DISCARD_MARKER):
+            return received
+        if chunk.offset == 0:
+            self._held = b""
+        self._held += chunk.data
+        if not chunk.is_last:
+            return replace(received, item=None)
+        # With a ``snapshot_offset``, only the end of the snapshot has arrived.
+        if DISCARD_MARKER.endswith(self._held):
+            raise EntriesCompactedError(first_index, chunk.index, chunk.term)
+        joined = replace(chunk, offset=chunk.size - len(self._held), data=self._held)
+        return replace(received, item=joined)
 
     def _handle_received(self, received: Received, status: int, session: RequestContext, now: float) -> None:
         if received.item is not None:
@@ -144,6 +198,10 @@ class EntriesRequest(Request):
             self._buffered_size += size
             session.stop_waiting(self)
             self.sink.put(received.item)
+        elif received.acknowledgement is not None:
+            # The consumer cannot acknowledge a chunk that is held back.
+            session.send([self.id, *self._encode(received.acknowledgement, session)], self)
+            session.await_reply(self, now)
         if received.finished:
             # Unless the peer has ended the stream itself, the stream stays open, so that `on_remove` stops it.
             self._streaming = status != ENTRIES_LAST

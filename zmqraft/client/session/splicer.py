@@ -85,8 +85,7 @@ class Splicer:
             if item.index <= self.position:
                 return None
             if item.is_last:
-                self.position = item.index
-                self.term = item.term
+                self.skip_to(item.index, item.term)
             self.observe_index(item.index)
             return item
         unseen = item.slice(self.position + 1, item.last_index)
@@ -95,6 +94,12 @@ class Splicer:
         self._advance(unseen)
         self.observe_index(unseen.last_index)
         return unseen
+
+    def skip_to(self, index: int, term: int) -> None:
+        """Continue after the last entry that a snapshot covers."""
+        self.position = index
+        self.term = term
+        self.observe_index(index)
 
     def _advance(self, batch: EntryBatch) -> None:
         self.position = batch.last_index

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from zmqraft._logging import get_logger
 from zmqraft.api.ready_emitter import Emitter
@@ -21,13 +21,14 @@ from zmqraft.client.session.entries_request import (
     ITEM_OVERHEAD,
     EntriesRequest,
     ReadIndexRequest,
+    Snapshots,
     StreamSink,
     item_size,
 )
 from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.splicer import Splicer
-from zmqraft.errors import ConfigurationError, HistoryLostError, RemoteProtocolError
+from zmqraft.errors import ConfigurationError, EntriesCompactedError, HistoryLostError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, SnapshotChunk
 from zmqraft.protocol.schema import Protocols
@@ -36,9 +37,13 @@ from zmqraft.protocol.url import parse_url, split_key
 _log = get_logger("zmqraft.client")
 
 #: Timeout of the request for the publisher's URL, as a multiple of the idle timeout. The request times out if there is
-#: no leader, or if the state machine does not publish. The subscriber then fetches entries once, and repeats the
-#: request after one idle timeout.
+#: no leader, or if the state machine does not publish. The subscriber then repeats the request after one idle timeout.
 _QUERY_TIMEOUT_FACTOR = 5
+
+#: Seconds until the next poll, after the first one that has found no entries. The delay then doubles.
+_POLL_DELAY_MIN_S = 0.005
+#: Maximum seconds between polls. A burst of writes must not outrun the entries that the leader retains in this time.
+_POLL_DELAY_MAX_S = 0.1
 
 #: The remedy in the messages of HistoryLostError.
 _START_OVER = "discard what you have derived from the log, and read it from the start"
@@ -179,15 +184,17 @@ class Subscription(Feed):
 
     The session requests the publisher URL from the leader, and a SUB socket connects to it. At startup, and whenever
     there is a gap, a RequestEntries stream runs until it reaches the published entries. Gaps come from lost messages,
-    from leader changes, and from entries that were dropped because of a slow consumer.
+    from leader changes, and from entries that were dropped because of a slow consumer. Until a publisher's
+    messages arrive, the feed *polls*: it repeats the stream even though no gap is known.
 
     The feed ends with HistoryLostError if the cluster has been replaced, or if a leader lacks the last entry delivered.
 
     Args:
         session: The session for requests.
         sink: Receives entry batches and snapshot chunks.
-        last_index: The index after which to start.
+        last_index: The index after which to start, or "oldest" to skip the entries that are compacted already.
         last_term: The term of the entry at that index, if known.
+        snapshots: The snapshots to deliver. Any other ends the feed with EntriesCompactedError.
         idle_timeout_s: Time without a message after which the session searches for the leader again.
         retry_delay_s: Delay before a failed request is retried.
         buffer_size_max: Approximate limit on unconsumed bytes. Published entries that wait for a gap to be filled have
@@ -199,8 +206,9 @@ class Subscription(Feed):
         session: ClientSession,
         sink: StreamSink,
         *,
-        last_index: int,
+        last_index: int | Literal["oldest"],
         last_term: int | None = None,
+        snapshots: Snapshots = Snapshots.ALL,
         idle_timeout_s: float,
         retry_delay_s: float,
         buffer_size_max: int,
@@ -208,14 +216,21 @@ class Subscription(Feed):
         super().__init__(session, sink, idle_timeout_s=idle_timeout_s, buffer_size_max=buffer_size_max)
         self._retry_delay_s = retry_delay_s
         self._query_timeout_s = _QUERY_TIMEOUT_FACTOR * idle_timeout_s
-        known_term = last_term if last_index else None  # Index 0 has no entry, so there is no term to verify.
-        self._splicer = Splicer(last_index, buffer_size_max, known_term)
+        self._snapshots = snapshots
+        self._starts_at_oldest = last_index == "oldest"
+        #: The index before the first entry. With "oldest", it advances as the feed learns what is compacted.
+        self.start_index = 0 if last_index == "oldest" else last_index
+        known_term = last_term if self.start_index else None  # Index 0 has no entry, so there is no term to verify.
+        self._splicer = Splicer(self.start_index, buffer_size_max, known_term)
         self._history = _HistoryCheck(session, self._splicer, retry_delay_s)
         self._has_failed = False
         # The connection (`ClientSession.link`) on which the URL request was last answered, or 0 before any answer.
         self._url_link = 0
         # Whether the last leader has named a publisher, even if the subscriber has since disconnected from it.
         self._has_publisher = False
+        # Whether no broadcast has arrived on the current SUB socket. A publisher may be named, but unreachable.
+        self._is_polling = True
+        self._poll_delay_s = _POLL_DELAY_MIN_S
         self._length_check = _LengthCheck(position=0)
         self._fetch: _Fetch | None = None
         # Whether to fetch entries even though no gap is known.
@@ -237,6 +252,7 @@ class Subscription(Feed):
     def _on_broadcast(self, message: Broadcast) -> None:
         self._emit_pulse(message)
         self._has_last_index = True
+        self._is_polling = False
         _, last_applied, batch = message
         if last_applied > self._splicer.known_index:
             self._fetch_at = None
@@ -252,6 +268,8 @@ class Subscription(Feed):
             return
         try:
             self._history.tick(now)
+            if not self._history.is_pending:
+                self._tick_fetch(now)
         except HistoryLostError as error:
             self._fail(error)
             return
@@ -260,7 +278,6 @@ class Subscription(Feed):
             self._tick_publisher(now)
             self._update_freshness(now)
             return
-        self._tick_fetch(now)
         while self._has_capacity:
             batch = self._splicer.take()
             if batch is None:
@@ -315,9 +332,14 @@ class Subscription(Feed):
         An automatic reconnect would be unsafe. The next process at this address may belong to another cluster, and a
         broadcast has no cluster id that would reveal this.
         """
-        if self.url is not None:
+        self._set_publisher(None)
+        self._fetch_requested = True
+
+    def _set_publisher(self, url: str | None) -> None:
+        if url != self.url:
             self.generation += 1
-            self.url = None
+            self.url = url
+            self._is_polling = True
 
     def _tick_publisher(self, now: float) -> None:
         """Request the publisher's URL at startup, after the idle timeout, and on each new connection to a leader."""
@@ -332,8 +354,10 @@ class Subscription(Feed):
                 self.emit("timeout")
             # The leader may be alive with only its publisher down, so also fetch entries and request the URL again.
             self._drop_publisher()
-            self._fetch_requested = True
-            self._session.rediscover_leader(now)
+            # A search interrupts the polls, which detect a failed leader by themselves. But a zmq-raft leader may keep
+            # answering them after it has lost its quorum.
+            if self._has_publisher or not self._session.is_zmqraft:
+                self._session.rediscover_leader(now)
             self._request_url(now, now + self._query_timeout_s)
         elif self._session.ready and self._session.link != self._url_link:
             self._request_url(now, now + self._query_timeout_s)
@@ -358,9 +382,7 @@ class Subscription(Feed):
             if not public_key:
                 url = None  # This publisher is unencrypted, so fetch the entries instead.
         self._has_publisher = url is not None
-        if url != self.url:
-            self.generation += 1
-            self.url = url
+        self._set_publisher(url)
 
     def _maybe_check_length(self, now: float) -> None:
         """Ask a new leader for the length of its log, unless `_HistoryCheck` would detect a log that is too short."""
@@ -378,6 +400,10 @@ class Subscription(Feed):
     def _fetch_needed(self) -> bool:
         return self._has_capacity and (self._fetch_requested or self._splicer.gap)
 
+    @property
+    def _seeks_oldest(self) -> bool:
+        return self._starts_at_oldest and self.position == self.start_index
+
     def _maybe_fetch(self, now: float) -> None:
         if self._fetch is not None or not self._fetch_needed:
             return
@@ -385,7 +411,8 @@ class Subscription(Feed):
             return
         self._fetch_requested = False
         self._fetch_at = now + self._retry_delay_s
-        self._fetch = _Fetch(self._session, self._splicer.position)
+        snapshots = Snapshots.NONE if self._seeks_oldest else self._snapshots
+        self._fetch = _Fetch(self._session, self._splicer.position, snapshots)
         self._session.start(self._fetch.request, now)
 
     def _tick_fetch(self, now: float) -> None:
@@ -398,17 +425,44 @@ class Subscription(Feed):
             if item is not None:
                 self._deliver(item, item_size(item))
                 self._fetch_at = None
+                self._poll_delay_s = 0.0
             fetch.request.consumed(self._session, now)
         gap_end = self._splicer.gap_end
+        is_gap_filled = gap_end is not None and self.position >= gap_end
         if fetch.done and not fetch.items:
             if fetch.error is None:
-                self._has_last_index = True
-                # The next poll begins within one query timeout, and gets as long again to complete.
-                self._poll_deadline = now + 2 * self._query_timeout_s
-            self._fetch = None
-        elif gap_end is not None and self._splicer.position >= gap_end:
+                self._on_fetch_complete(now)
+            elif isinstance(fetch.error, EntriesCompactedError) and not is_gap_filled:
+                self._on_compacted(fetch.error.last_index, fetch.error.last_term)
+        elif is_gap_filled:
             self._session.cancel(fetch.request)
-            self._fetch = None
+        else:
+            return
+        self._fetch = None
+        if self._is_polling:
+            self._fetch_requested = True
+
+    def _on_fetch_complete(self, now: float) -> None:
+        self._has_last_index = True
+        # This leaves the next poll enough time for a failover.
+        self._poll_deadline = now + 2 * self._query_timeout_s
+        if self._is_polling:
+            self._fetch_at = now + self._poll_delay_s
+            self._poll_delay_s = min(2 * self._poll_delay_s or _POLL_DELAY_MIN_S, _POLL_DELAY_MAX_S)
+
+    def _on_compacted(self, index: int, term: int) -> None:
+        """Handle a fetch that has refused the snapshot at ``index``.
+
+        Raises:
+            EntriesCompactedError: The consumer would miss entries.
+        """
+        if self._seeks_oldest:
+            self.start_index = index
+            self._splicer.skip_to(index, term)
+        elif self.position < index:  # Otherwise, the broadcast has delivered the entries meanwhile.
+            raise EntriesCompactedError(self.position + 1, index, term)
+        self._fetch_requested = True
+        self._fetch_at = None
 
 
 class _StoringSink:
@@ -511,7 +565,7 @@ class _HistoryCheck:
         if self._entry is None:
             if self.retry_at is None or now >= self.retry_at:
                 self.retry_at = None
-                self._entry = _Fetch(self._session, self._splicer.position - 1, count=1)
+                self._entry = _Fetch(self._session, self._splicer.position - 1, Snapshots.ALL, count=1)
                 self._session.start(self._entry.request, now)
         elif self._entry.items:
             self._compare(self._entry.items[0])
@@ -536,7 +590,8 @@ class _HistoryCheck:
             if item.term < term:
                 raise self._error(f"the later entry {item.index} has term {item.term}")
             # The entry is compacted, so it cannot be compared. That is safe with this leader, whose snapshot replaces
-            # all that the consumer has. But the cluster stays unverified, because the next leader may send entries.
+            # all that the consumer has, or ends the feed. But the cluster stays unverified, because the next leader may
+            # send entries.
             return
         # The item is a snapshot that ends with the entry, or a batch that starts with it.
         found = item.term if isinstance(item, SnapshotChunk) else item.term(0)
@@ -562,10 +617,10 @@ class _ReadIndex(_StoringSink):
 class _Fetch(_StoringSink):
     """An entry stream and its sink, which buffers items until the next tick."""
 
-    def __init__(self, session: ClientSession, position: int, count: int | None = None) -> None:
+    def __init__(self, session: ClientSession, position: int, snapshots: Snapshots, count: int | None = None) -> None:
         super().__init__()
         self.items: deque[EntriesItem] = deque()
-        self.request = EntriesRequest(session.secret, EntriesFlow(position, count), self)
+        self.request = EntriesRequest(session.secret, EntriesFlow(position, count), self, snapshots)
 
     def put(self, item: EntriesItem, /) -> None:
         self.items.append(item)
