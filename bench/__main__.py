@@ -25,6 +25,7 @@ from bench.scenarios.monitoring import monitoring
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory, result_memory
+from bench.scenarios.retention import retention
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
 from bench.scenarios.subscribers import subscribers
@@ -55,6 +56,7 @@ cli = click.Group(
         pipelining,
         profile,
         result_memory,
+        retention,
         scale,
         snapshot_latency,
         subscribers,

@@ -102,7 +102,8 @@ class Window:
             directory = cluster.directory / "data" / str(index + 1)
             with contextlib.suppress(FileNotFoundError):
                 self.disk_mib = max(self.disk_mib, disk_usage_mib(directory))
-                self.snapshot_mib = max(self.snapshot_mib, (directory / "snap").stat().st_size / 2**20)
+                for name in ("snap", "snap.next"):
+                    self.snapshot_mib = max(self.snapshot_mib, (directory / name).stat().st_size / 2**20)
 
 
 def _take_peak_mib(pid: int) -> float:

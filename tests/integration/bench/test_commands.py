@@ -60,6 +60,11 @@ def test_sweep(bench: Bench) -> None:
     assert re.search(r"^\| in flight \| +baseline \| +zmqraft.*\n.*\n\| 4 [ |\d,]+\([\d.]+\) \|$", output, re.M)
 
 
+def test_retention(bench: Bench) -> None:
+    _, output, errors = bench("retention --mib 1")
+    assert "state on disk" in output, errors
+
+
 def test_pipelining(bench: Bench) -> None:
     _, output, errors = bench("pipelining --rounds 1 --seconds 0.1")
     assert re.search(r"^\| 10 +\| +100 \| +[1-9][\d,]* \|", output, re.M), errors
