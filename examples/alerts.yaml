@@ -56,7 +56,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of peer {{ $labels.peer }} is nearly full, or will be in four hours.
-          remedy: Enable snapshots, delete old files, or use a larger disk. Below 64 MiB, the peer refuses updates.
+          remedy: >-
+            Use a larger disk, or run zmqraft doctor. A log shrinks only with snapshots, or with data.compact.discard for
+            a plain log, and never below a number in data.compact.keepBytes. Below 64 MiB, the peer refuses updates.
 
       - alert: ZmqraftFilesDamaged
         expr: zmqraft_damaged_files > 0

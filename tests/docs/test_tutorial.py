@@ -24,7 +24,8 @@ EXAMPLE = ROOT / "examples/tickets"
 PAGE = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8")
 #: Ticket codes, times, revisions, sizes, paths, and the results of elections.
 VARIABLE = re.compile(
-    r"[0-9a-f-]{36}|^\d+  \S+Z|revision \d+|\d+ bytes|\S+(?=/tickets/)|Leader: \w|(leader|follower)( +\d+)+",
+    r"[0-9a-f-]{36}|^\d+  \S+Z|revision \d+|\d+ bytes|\S+(?=/tickets/)|Leader: \w"
+    r"|(leader|follower)( +\d+){5} +[\d.]+ (Ki)?B",
     re.MULTILINE,
 )
 

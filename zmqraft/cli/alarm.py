@@ -65,6 +65,7 @@ def clear(address: ClusterAddress) -> int:
         return 1
     notice(f"cleared the alarm on all members. To compare their states, run: zmqraft alarm check {cluster.option} DATA")
     notice(f"once that has passed, run for each member: zmqraft snapshot {cluster.option} MEMBER_ID")
+    notice("a forced snapshot drops the retained entries, so first let any subscribers catch up")
     return 0
 
 

@@ -148,6 +148,17 @@ def print_error(text: str) -> None:
     click.echo(escape_controls(text), err=True)
 
 
+def confirm(question: str) -> bool:
+    """Ask a question on standard error. Without any input, the answer is no."""
+    if sys.stdin is None:
+        return False
+    try:
+        return click.confirm(question, err=True)
+    except click.Abort:
+        click.echo("", err=True)
+        return False
+
+
 def describe_version() -> str:
     """Return the version and the build: compiled, or pure Python with the reason."""
     build = "compiled" if EXTENSIONS else f"pure Python: {PURE_REASON}"

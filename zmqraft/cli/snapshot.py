@@ -7,11 +7,12 @@ import time
 import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options
-from zmqraft.cli.output import notice
+from zmqraft.cli.output import confirm, format_size, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.client.io.base import check_member
 from zmqraft.errors import NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.utils import PeerResponse
 
 #: Seconds between two requests for the outcome.
 _POLL_INTERVAL = 0.1
@@ -24,13 +25,17 @@ _POLL_INTERVAL = 0.1
     is_flag=True,
     help="Do not wait for a leader, or for the member to catch up. Unsafe before a rollback.",
 )
+@click.option("-y", "--yes", is_flag=True, help="Do not ask before dropping the entries that keepBytes retains.")
 @cluster_options
-def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
+def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool) -> None:
     """Force a snapshot on one running member.
 
     First waits until the member has applied all entries that were committed before this command.
     The member saves its loaded state, and discards its log up to the last applied entry, including retained history.
     Its previous snapshot is replaced even if no entry was applied since. Waits until the snapshot is on disk.
+
+    If data.compact.keepBytes is a number, says what subscribers will lose, and asks for confirmation. A plain log with
+    data.compact.discard has no state to save, so this command deletes all of its entries.
 
     Needs a leader, unless --allow-lag is given. Requires the admin role. Fails if any member might be running
     zmq-raft, or if the state machine lacks snapshot() or restore().
@@ -43,6 +48,7 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
         raise RequestError(f"{member_id} does not respond; see zmqraft doctor")
     if member not in cluster.zmqraft_peers:
         raise NotSupportedError(f"nothing was changed: {member_id} runs zmq-raft; upgrade all members to zmqraft first")
+    _confirm_loss(member, yes)
     commit_index = 0 if allow_lag else _read_commit_index(address)
     attempt = new_request_id()
     with ZmqRaftPeerClient(member.url, timeout=address.timeout, **address.credentials) as peer:
@@ -61,7 +67,27 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool) -> None:
             f"the snapshot of {member_id} ends at entry {index}, but {commit_index} is committed; check why "
             f"{member_id} has restarted, and run this command again"
         )
-    notice(f"{member_id} has replaced its log up to entry {index} with a snapshot")
+    if member.status.get("discard"):
+        notice(f"{member_id} has discarded its log up to entry {index}")
+    else:
+        notice(f"{member_id} has replaced its log up to entry {index} with a snapshot")
+
+
+def _confirm_loss(member: PeerResponse, yes: bool) -> None:
+    """If the member has promised entries to subscribers, say what they will lose, and raise unless confirmed."""
+    status = member.status
+    if status.get("keepBytes") is None:
+        return
+    loss = (
+        f"{member.id} will drop all entries from {status['firstIndex']} on ({format_size(status['logSize'])}), despite "
+        f"data.compact.keepBytes. Whenever {member.id} leads, a subscriber that has not read them gets an error"
+    )
+    if status.get("discard"):
+        notice(f"{loss}. This is a plain log, so NO snapshot saves their data")
+    else:
+        notice(f"{loss}, unless it accepts snapshots")
+    if not (yes or confirm("Drop these entries?")):
+        raise RequestError("not confirmed; nothing was changed. Use --yes to skip the prompt")
 
 
 def _read_commit_index(address: ClusterAddress) -> int:

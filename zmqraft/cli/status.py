@@ -18,7 +18,7 @@ from zmqraft.utils import PeerResponse
 # The table does not show these kinds of the doctor's findings, so they are printed after it.
 _KEY_ERRORS = ("keys needed", "no keys", "wrong key")
 _CLUSTER_PROBLEMS = ("no quorum", "partial view", "other cluster", "unfinished restore", "damaged files")
-_COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot size")
+_COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "log size", "snapshot size")
 
 
 @click.command()
@@ -26,6 +26,8 @@ _COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", 
 @cluster_options
 def status(address: ClusterAddress, as_json: bool) -> int:
     """Show the role and log indexes of every peer.
+
+    Subscribers can read the entries from "first" on, whose total size is "log size".
 
     Also reports what blocks log compaction, and the last scrub. Exits with 1 if a peer does not respond or has
     damaged files, if the peers belong to different clusters, or if a restore is unfinished.
@@ -94,7 +96,9 @@ def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
         state = "follower"
     else:
         state = "non-member"
-    return (state, *map(str, numbers), format_size(log.snapshot_size))
+    size = response.status.get("logSize")
+    log_size = format_size(size) if isinstance(size, int) else "-"
+    return (state, *map(str, numbers), log_size, format_size(log.snapshot_size))
 
 
 def _formats(response: PeerResponse) -> list[int] | None:
@@ -126,7 +130,7 @@ def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:
     values = {camel_case(name): value for name, value in dataclasses.asdict(response.log).items()}
     if (supported := _formats(response)) is not None:
         values["formats"] = supported
-    for key in ("stateMachine", "build", "scrubbedAt", "damage"):
+    for key in ("stateMachine", "build", "scrubbedAt", "damage", "logSize", "keepBytes", "discard"):
         if key in response.status:
             values[key] = response.status[key]
     return {**values, "isMember": is_member, "peers": response.config.peers}

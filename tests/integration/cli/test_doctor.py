@@ -178,6 +178,9 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("disk filling", ["a"], "a", {"diskFree": 10**8}),
     ("slow disk", ["a"], "a", {"recentSyncSeconds": 0.5}),
     ("large log", ["a"], "a", {"logSize": 10**10}),
+    (None, [], "a", {"logSize": 10**10, "keepBytes": 10**10}),
+    ("large log", ["a"], "a", {"logSize": 2 * 10**10, "keepBytes": 10**10}),
+    ("different settings", ["leader", "b"], "a", {"discard": True}),
     ("different keys", ["a"], "a", {"authorizedKeys": "others"}),
     ("old version", ["a"], "a", {"version": "0.0.9"}),
     ("pure Python", ["a"], "a", {"build": "fallback"}),
@@ -207,6 +210,42 @@ def test_remedies(healthy: Cluster) -> None:
     leader_id = healthy.leader[0].id
     (cut_off,) = findings(healthy, "a", admission={**lost, "state": "joining", "waitingFor": [leader_id, "down"]})
     assert f"can reach the leader, {leader_id}" in cut_off.remedy
+
+
+def everywhere(cluster: Cluster, **status: Any) -> Cluster:
+    return replace(cluster, peers=[replace(peer, status={**peer.status, **status}) for peer in cluster.peers])
+
+
+@pytest.mark.parametrize(
+    ("status", "for_log", "for_disk"),
+    [
+        ({}, "data.compact.discard on all members", "data.compact.discard on all members"),
+        ({"keepBytes": 1}, "data.compact.discard on all members", "data.compact.discard on all members"),
+        ({"keepBytes": 1, "discard": True}, "why no entries are discarded", "lower data.compact.keepBytes"),
+        ({"stateMachine": "Words"}, "Enable snapshots", "enable snapshots"),
+        ({"stateMachine": "Words", "keepBytes": 1}, "Enable snapshots", "lower data.compact.keepBytes"),
+    ],
+)
+def test_remedies_fit_the_retention(healthy: Cluster, status: dict[str, Any], for_log: str, for_disk: str) -> None:
+    disk, log = findings(everywhere(healthy, **status), "a", logSize=10**10, diskFree=10**8)
+    assert for_log in log.remedy
+    assert for_disk in disk.remedy
+
+
+def test_state_machine_may_retain_twice_its_keep_bytes(healthy: Cluster) -> None:
+    assert not run_checks(everywhere(healthy, stateMachine="Words", keepBytes=10**10, logSize=2 * 10**10))
+
+
+def test_forgotten_state_machine_is_not_told_to_discard(healthy: Cluster) -> None:
+    found = findings(everywhere(healthy, stateMachine="Words"), "a", stateMachine=None, logSize=10**10, diskFree=10**8)
+    assert ["discard" in each.remedy for each in found] == [False] * 3
+
+
+def test_plain_log_with_copies_is_not_healed_by_a_snapshot(healthy: Cluster) -> None:
+    damage = [{"path": "log", "problem": "bad header", "repairable": False}]
+    (finding,) = findings(everywhere(healthy, keepBytes=1, discard=True), "a", damage=damage)
+    assert "copy the log from the other members" in finding.remedy
+    assert "zmqraft snapshot" not in finding.remedy
 
 
 def test_one_divergence_is_one_problem(healthy: Cluster) -> None:

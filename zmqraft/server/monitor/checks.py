@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from zmqraft._accel import COMPILE_ADVICE
 from zmqraft.constants import VERSION
+from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.apply_monitor import STALL_DELAY
@@ -46,8 +47,13 @@ _LEADER_CHANGES_MAX = 3
 _LEADER_CHANGES_WINDOW_S = 600.0
 #: If the reason for a leader change starts with one of these texts, the cause is a slow host, disk or network.
 _TIMEOUT_REASONS: Final = ("no heartbeat", "no quorum responded", "fsync on")
-#: Maximum log size before compaction is recommended, in bytes.
+#: Maximum log size before compaction is recommended, in bytes, besides the entries that ``keepBytes`` retains.
 _LOG_SIZE_MAX: Final = 10**9
+#: The log of a state machine reaches this multiple of ``keepBytes``; see docs/sizing.md, "Retained entries".
+_RETENTION_RATIO_MAX: Final = 2.5
+_BOUND_PLAIN_LOG: Final = (
+    "set data.compact.keepBytes and data.compact.discard on all members, which DELETES old entries"
+)
 #: The remedy for each ``failure`` in the status of a link between two members.
 _LINK_REMEDIES: Final = {
     "unresolved": "Check DNS and /etc/hosts on the host of {source}.",
@@ -135,6 +141,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         object_checks.timers,
         object_checks.quotas,
         _disks,
+        _discard,
         _settings,
         _clocks,
         _log_size,
@@ -381,12 +388,22 @@ def damage_finding(cluster: Cluster, peer_id: str, status: Mapping[str, Any]) ->
     has_copies = len(cluster.members) > 1
     if has_copies and all(each["repairable"] for each in damage):
         remedy = f"Restart {peer_id} while the other members are up: it repairs its files from them. Check its disk."
+    elif has_copies and status.get("discard"):
+        # A forced snapshot would delete every entry of a plain log.
+        remedy = f"Check the disk of {peer_id}, and let it copy the log from the other members: {RESYNC_REMEDY}."
+    elif status.get("discard"):
+        remedy = (
+            f"Do not restart {peer_id} yet, and check its disk. Restore a backup, or else stop the producers, let the "
+            "subscribers catch up, and DELETE all entries, twice if the damage remains. "
+            f"Run: zmqraft snapshot {cluster.option} {peer_id}"
+        )
     else:
         fallback = "restart it, and follow its log" if has_copies else "export its data, or restore a backup"
         remedy = (
             f"Do not restart {peer_id} yet. Replace its files with its loaded state, twice if the damage remains, and "
             f"check its disk. If that fails, {fallback}. A damaged log file and all older ones are deleted despite "
-            f"keepFiles. Run: zmqraft snapshot {cluster.option} {peer_id}"
+            "keepFiles. The retained entries are dropped too, so first let any subscribers catch up. "
+            f"Run: zmqraft snapshot {cluster.option} {peer_id}"
         )
     details = "; ".join(f"{each['path']}: {each['problem']}" for each in damage)
     return Finding("damaged files", (peer_id,), f"{peer_id} has damaged files{cluster.quote(details)}.", remedy)
@@ -640,6 +657,28 @@ def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
 # --- Configuration drift ---
 
 
+def _discard(cluster: Cluster) -> Iterator[Finding]:
+    members = [peer for peer in cluster.zmqraft_peers if peer.id in cluster.members]
+    discarding = [peer.id for peer in members if peer.status.get("discard")]
+    others = [peer.id for peer in members if peer.id not in discarding]
+    if not discarding or not others:
+        return
+    remedy = f"Remove the setting from {names(discarding)}, and restart."
+    if all(_is_plain_log(peer) for peer in members):
+        remedy = f"If old entries may be deleted, set it on {names(others)} too, and restart. Otherwise, remove it."
+    yield Finding(
+        "different settings",
+        tuple(others),
+        f"data.compact.discard is set on {names(discarding)}, but not on {names(others)}. A member without it stops "
+        "when it needs entries that the leader has discarded.",
+        remedy,
+    )
+
+
+def _is_plain_log(peer: PeerResponse) -> bool:
+    return "stateMachine" in peer.status and peer.status["stateMachine"] is None
+
+
 def _settings(cluster: Cluster) -> Iterator[Finding]:
     if not cluster.zmqraft_peers:
         return
@@ -768,9 +807,21 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
 def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
     if peer.id in cluster.objects:
         shrink = "delete data with commands, which the cluster still accepts"
+    elif _lacks_state_machine(cluster, peer):
+        shrink = "restart it with the state machine of the other members"
+    elif _is_plain_log(peer) and not peer.status.get("discard"):
+        shrink = _BOUND_PLAIN_LOG
+    elif peer.status.get("discard"):
+        shrink = "lower data.compact.keepBytes and restart, which DELETES old entries"
+    elif peer.status.get("keepBytes"):
+        shrink = "lower data.compact.keepBytes and restart, provided that the state machine has snapshots"
     else:
         shrink = "enable snapshots, if the state machine lacks snapshot() and restore()"
     return f"Enlarge the disk, delete unrelated files, or {shrink}. Never delete log or snapshot files."
+
+
+def _lacks_state_machine(cluster: Cluster, peer: PeerResponse) -> bool:
+    return _is_plain_log(peer) and any(cluster.state_machines.values())
 
 
 def _lost_data(cluster: Cluster) -> Iterator[Finding]:
@@ -787,13 +838,23 @@ def _lost_data(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _log_size_max(peer: PeerResponse) -> float:
+    kept_size: int = peer.status.get("keepBytes") or 0
+    ratio = 1 if _is_plain_log(peer) else _RETENTION_RATIO_MAX
+    return _LOG_SIZE_MAX + ratio * kept_size
+
+
 def _log_size(cluster: Cluster) -> Iterator[Finding]:
-    large = [peer for peer in cluster.zmqraft_peers if peer.status["logSize"] > _LOG_SIZE_MAX]
+    large = [peer for peer in cluster.zmqraft_peers if peer.status["logSize"] > _log_size_max(peer)]
     if large:
         size = max(peer.status["logSize"] for peer in large)
         reasons = [reason for peer in large if (reason := peer.status["compactionWaitsFor"])]
         waiting = f" It cannot be compacted yet: {reasons[0]}." if reasons else ""
-        if reasons or cluster.objects:
+        if all(peer.status.get("discard") for peer in large):
+            remedy = "data.compact.discard is set. Check the peers' logs for why no entries are discarded."
+        elif all(_is_plain_log(peer) for peer in cluster.zmqraft_peers):
+            remedy = f"A plain log keeps every entry. To bound it, {_BOUND_PLAIN_LOG}."
+        elif reasons or cluster.objects:
             remedy = "Snapshots are enabled. Check the peers' logs for what delays them, or for one that has failed."
         else:
             remedy = (
