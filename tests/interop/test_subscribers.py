@@ -9,7 +9,7 @@ import pytest
 
 from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node_clients import NodeSubscriber
+from support.node_clients import NodeClient, NodeSubscriber
 from support.process_cluster import SECRET
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
 from zmqraft.constants import DISCARD_MARKER
@@ -107,17 +107,23 @@ def test_large_entries_and_long_gap(tmp_path: Path, peers: str, kind: str) -> No
         cluster.stop()
 
 
-def test_zmq_raft_subscriber_gets_marker_of_trimmed_log_as_snapshot(tmp_path: Path) -> None:
+def test_zmq_raft_readers_with_trimmed_log(tmp_path: Path) -> None:
     compact = {"discard": True, "keepBytes": 2000, "afterBytes": 100_000}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": compact}
     with MixedCluster(tmp_path, PYTHON, data=data) as cluster:
         client = cluster.client()
         last = max(update(client, 150, 1000 * "x").values())  # Enough for one compaction, but not for two.
         wait_for(lambda: client.request_log_info().first_index > 1, "the compaction")
-        marker, *entries = cluster.enter_context(subscriber_of(NODE, cluster)).wait_index(last)
+        marker, *entries = cluster.enter_context(NodeClient(cluster.endpoints)).request_entries()
         assert isinstance(marker, SnapshotChunk)
         assert marker.data == DISCARD_MARKER
         assert entries == list(client.request_entries(marker.index))
+        with NodeSubscriber(cluster.endpoints, last_index=marker.index) as after_gap:
+            assert after_gap.wait_index(last) == entries
+        with NodeSubscriber(cluster.endpoints) as before_gap:
+            # The subscriber of zmq-raft 0.5.0 fails at a snapshot, even with its own peers. It must not skip the gap.
+            before_gap.wait_event("item", "error")
+            assert next(before_gap.received(), marker) == marker
 
 
 def test_zmq_raft_peer_sub_with_zmqraft_leader(tmp_path: Path) -> None:

@@ -96,9 +96,14 @@ class NodeClient(NodeProcess):
         return [int(index) for index in indexes]
 
     def request_entries(
-        self, previous_index: int = 0, *, count: int | None = None, snapshot_offset: int | None = None
+        self,
+        previous_index: int = 0,
+        *,
+        count: int | None = None,
+        snapshots: bool = True,
+        snapshot_offset: int | None = None,
     ) -> list[LogEntry | SnapshotChunk]:
-        """Request entries with a callback, and return all of them."""
+        """Request entries with a callback, and return all of them. zmq-raft always includes snapshots."""
         items, complete = self.receive_entries(previous_index, count=count, snapshot_offset=snapshot_offset)
         assert complete
         return items
