@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from zmqraft.asyncio.peer import for_threaded_peer
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.arguments import check_timeout
 from zmqraft.client.io.requester import open_requesters
 from zmqraft.client.session.session import ClientSession
@@ -53,7 +53,7 @@ class _Run(NamedTuple):
 
 
 class LocalCluster:
-    """Runs a state machine on real peers in this process, with free ports and a temporary directory.
+    """Runs a state machine or a plain log on real peers in this process, with free ports and a temporary directory.
 
     Use it as a context manager::
 
@@ -102,7 +102,7 @@ class LocalCluster:
 
     def __init__(
         self,
-        state_machine: Factory | None,
+        state_machine: Factory | None = None,
         size: int = 3,
         *,
         settings: Mapping[str, Any] | None = None,
@@ -173,6 +173,19 @@ class LocalCluster:
         client = ZmqRaftClient.from_config(self.config, timeout=self._timeout)
         self._clients.callback(client.close)  # No flush, because a test may end without a quorum.
         return client
+
+    def subscriber(self, **keywords: Any) -> ZmqRaftSubscriber:
+        """Return a new subscriber, which the cluster closes.
+
+        Iteration waits forever for the next entry. To let a test fail instead, call ``get`` with a timeout.
+
+        Args:
+            **keywords: As for `~zmqraft.ZmqRaftSubscriber`, such as ``last_index``.
+        """
+        keywords.setdefault("timeout", self._timeout)
+        subscriber = ZmqRaftSubscriber.from_config(self.config, **keywords)
+        self._clients.callback(subscriber.close)
+        return subscriber
 
     def crash(self, peer_id: str) -> None:
         """Stop a peer with an exception, so that it neither hands over the leadership nor sends its last replies.

@@ -317,3 +317,12 @@ def test_settings_and_subscribers() -> None:
         index = cluster.client().request_update(None, b"tea")
         with ZmqRaftSubscriber.from_config(cluster.config, last_index=index - 1) as subscriber:
             assert subscriber.get().data == b"tea"
+
+
+def test_subscriber_of_a_plain_log() -> None:
+    with LocalCluster() as cluster:
+        client = cluster.client()
+        subscriber = cluster.subscriber(last_index=client.request_update(None, b"skipped"))
+        client.request_update(None, b"read")
+        assert subscriber.get_batch(WAIT_TIMEOUT_S)[-1].data == b"read"
+    assert subscriber.closed
