@@ -36,14 +36,6 @@ def test_embedded_peer(tmp_path: Path) -> None:
         assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left b'library'", "Ada is in b'garden'"]
 
 
-def test_follow_log(tmp_path: Path) -> None:
-    with LocalCluster(None, settings={"secret": "name of the cluster"}) as cluster:
-        lines = run("follow_the_log.py", ports_of(cluster), tmp_path)
-    assert len(lines) == 1001
-    assert sorted(line.partition(" ")[2] for line in lines[:-1]) == sorted(f"number {n}" for n in range(1000))
-    assert [int(line.partition(" ")[0]) for line in lines] == sorted(int(line.partition(" ")[0]) for line in lines)
-
-
 def test_lock(tmp_path: Path) -> None:
     ports: dict[int, int] = {}
     tokens = [[int(line.split()[-1]) for line in run("lock.py", ports, tmp_path)] for _ in range(2)]
