@@ -105,6 +105,7 @@ def error_classes() -> list[type[errors.ZmqRaftError]]:
     found = [errors.AccessDeniedError, errors.CommandError, errors.DiskFullError, errors.HistoryLostError]
     for cls in found:
         found += [each for each in cls.__subclasses__() if each.__module__.startswith("zmqraft.") and each not in found]
+    found.remove(errors.EntriesCompactedError)  # Only a reader of the log raises it.
     return sorted({*found, *messages._ERROR_NAMES}, key=lambda cls: cls.__name__)
 
 

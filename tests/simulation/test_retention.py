@@ -138,6 +138,48 @@ def test_full_disk_names_the_setting() -> None:
         service.write(1)
 
 
+def test_shortage_ends_without_room_for_a_third_snapshot() -> None:
+    class Large(Total):
+        def snapshot(self) -> bytes:
+            return super().snapshot().ljust(4 << 20)
+
+    service = Service(Large, keep_bytes=5 * SIZE, after_entries=10)
+    for count in (10, 5, 6):
+        service.write(count)
+    service.fill_disk()
+    assert service.snapshot_files() == ["snap", "snap.next"]
+    # A shortage ends only at a quarter above the reserve.
+    service.peer.disk.free_size = NEARLY_FULL * 5 // 4 + (2 << 20)
+    service.run(3.0)
+    service.write(1)
+
+
+def test_restart_on_a_full_disk_frees_all_but_the_promised_entries() -> None:
+    service = Service(keep_bytes=5 * SIZE, after_bytes=100 * SIZE)
+    service.write(20)
+    service.fill_disk()
+    assert "restart" in service.blocker
+    for _ in range(2):
+        service.deploy(Total)
+        assert (service.peer.log.snapshot.index, service.peer.machine.total) == (16, 20)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_damaged_waiting_snapshot_replaces_nothing(is_deleted: bool) -> None:
+    service = Service()
+    service.write(10)
+    disk = service.peer.disk
+    with disk.open_scoped("/data/snap.next", write=True) as handle:
+        disk.pwrite(handle, b"7", disk.size(handle) - 1)
+    if is_deleted:
+        disk.unlink("/data/snap.next")
+    service.write(5)
+    assert (service.peer.failure, service.peer.log.first_index) == (None, 1)
+    service.write(5)
+    service.deploy(Total)
+    assert (service.peer.machine.total, service.peer.machine.restored) == (20, [16])
+
+
 def test_forced_snapshot_drops_the_retained_entries_and_needs_no_third_file() -> None:
     seen = []
 

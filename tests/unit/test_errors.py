@@ -58,9 +58,10 @@ def test_no_remedy_deletes_a_data_directory() -> None:
 
 def test_errors_survive_pickling() -> None:
     """Celery and multiprocessing pickle the exception of a task. A pool hangs if it cannot be unpickled."""
+    arguments = {errors.ConfigUpdateRefusedError: ("first", "second"), errors.EntriesCompactedError: (1, 5, 2)}
     for _, cls in inspect.getmembers(errors, inspect.isclass):
         if issubclass(cls, errors.ZmqRaftError):
-            error = cls("first", "second") if cls is errors.ConfigUpdateRefusedError else cls("first")
+            error = cls(*arguments.get(cls, ["first"]))
             error.add_note("a note")
             copy = pickle.loads(pickle.dumps(error))
             assert (type(copy), str(copy), vars(copy)) == (cls, str(error), vars(error))

@@ -312,7 +312,7 @@ class LogBase(ABC):
     def find_snapshot(self) -> SnapshotBase | None:
         """Look for a snapshot that was completed before a restart, but not yet used for compaction.
 
-        May be called from another thread, but only before the first `begin_snapshot`.
+        May be called from another thread, but not while a snapshot is being written.
 
         Returns:
             The snapshot, or None if there is none or it is corrupt.

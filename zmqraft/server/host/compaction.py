@@ -55,6 +55,7 @@ from zmqraft.protocol import decode_json
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.host.retention import LogGrowth, Retention
 from zmqraft.storage import FileLog, SnapshotFile
+from zmqraft.storage.log.store_log import StoreLog
 
 logger = get_logger(__name__)
 
@@ -81,6 +82,10 @@ _PAUSE_RATIO = 2.0
 #: The number of request ids copied per iteration, which takes about a millisecond.
 _IDS_PER_ITERATION = 32768
 
+_RETAINED_ON_FULL_DISK = (
+    "data.compact.keepBytes retains its entries, although the disk is nearly full. If the state is in memory, restart "
+    "the peer to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers lose them all"
+)
 #: The end of the error message about a state machine that provides no snapshot.
 NO_SNAPSHOT = 'does not implement snapshot(), or that returned None or yielded nothing; for an empty state, use b""'
 
@@ -212,8 +217,8 @@ class Compactor:
         self._base = (configuration, index)
         # A complete snapshot whose compaction is deferred.
         self._deferred = deferred
-        #: The index of that snapshot while it is stale, and otherwise 0. The state machine's thread may read this.
-        self.stale_index = 0
+        #: The index at which the replay must write a snapshot, or 0. The state machine's thread may read this.
+        self.capture_index = 0
         # The index of the last snapshot known to have no state. That snapshot can be replaced even if it gets damaged.
         self._marker_index = 0
         # The job in progress.
@@ -249,12 +254,17 @@ class Compactor:
         return "a peer without a state machine deletes entries only if data.compact.discard is true"
 
     def resume_after(self, stored_index: int) -> None:
-        """Mark the deferred snapshot as stale, if an application's state machine is going to replay its last entry."""
+        """Set `capture_index` for an application's state machine that replays the entries after ``stored_index``."""
         if self._deferred is not None and stored_index < self._deferred.index:
-            self.stale_index = self._deferred.index
+            self.capture_index = self._deferred.index
+        if self._is_automatic and self._compact.promised_size and self._log.shortage(self.reserved_size):
+            # No further writes can end the wait. Only a replay can capture a state that enough entries already follow.
+            index = self._retention.last_to_discard(self._log.last_index)
+            if index > max(stored_index, self._log.snapshot.index):
+                self.capture_index = index
 
     def on_replayed(self, index: int, state: CapturedState | Exception) -> None:
-        """Replace the stale snapshot with the state at `stale_index`."""
+        """Replace the stale snapshot with the state at `capture_index`."""
         stream = state if isinstance(state, ChunkStream) else None
         with self._lock:
             self._requests.appendleft(_Compaction(stream=stream, replayed=(index, state)))
@@ -339,7 +349,9 @@ class Compactor:
         # The snapshot of a compaction in progress occupies some of the reserved space. It is subtracted, so that it
         # does not cause a disk shortage. During a shortage, it is not subtracted, so that it does not end one either.
         occupied = 0
-        if in_progress and has_space:
+        # But a snapshot that waits for a number in ``keepBytes`` stays until there are further writes.
+        is_held = self._is_automatic and self._deferred is not None and bool(self._compact.promised_size)
+        if in_progress and (has_space or is_held):
             occupied = self._captured_size
             if self._is_automatic and self._job is None and self._deferred is not None:
                 # That snapshot may wait for a long time, and then frees only the space of the previous one.
@@ -392,7 +404,7 @@ class Compactor:
         if deferred is not None and self._is_superseded(deferred.index):
             self._begin(_Compaction(), lambda _: self._discard_deferred())
         elif deferred is not None and not self._must_wait(deferred.index):
-            self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
+            self._begin(_Compaction(), partial(self._install_deferred, snapshot=deferred))
         elif self._requests:
             with self._lock:
                 job = self._requests.popleft()
@@ -475,8 +487,10 @@ class Compactor:
         if self._deferred is None:
             return self._refusal_to_discard() if self._compact.discard else None
         index = self._deferred.index
-        if self.stale_index or self._is_superseded(index) or self._is_retained(index):
+        if self.capture_index or self._is_superseded(index):
             return None  # These are normal steps of a compaction.
+        if self._is_retained(index):
+            return None if self._engine.spare_size == math.inf else _RETAINED_ON_FULL_DISK
         return self._deferral_reason(index)
 
     def _refusal_to_discard(self) -> str | None:
@@ -502,7 +516,7 @@ class Compactor:
         return is_plain_request and self._compact.promised_size is None
 
     def _must_wait(self, index: int) -> bool:
-        return self.stale_index != 0 or self._is_retained(index) or self._deferral_reason(index) is not None
+        return self.capture_index != 0 or self._is_retained(index) or self._deferral_reason(index) is not None
 
     def _is_retained(self, index: int) -> bool:
         engine = self._engine
@@ -537,7 +551,8 @@ class Compactor:
         """Return whether to take a snapshot without a request."""
         log = self._log
         applied = self._engine.last_applied
-        if self._is_declined and not self._machine.has_snapshots:
+        is_awaiting_replay = self.capture_index > log.snapshot.index
+        if is_awaiting_replay or (self._is_declined and not self._machine.has_snapshots):
             return False
         if now < self._retry_at or applied <= log.snapshot.index or self._engine.is_receiving_snapshot:
             return False
@@ -613,10 +628,10 @@ class Compactor:
 
     def _discard_deferred(self) -> _Steps:
         """Delete the deferred snapshot, if any, because writes leave no room for a third snapshot."""
+        self.capture_index = 0
         if self._deferred is not None:
             discarded = [self._deferred]
             self._deferred = None
-            self.stale_index = 0
             yield self._log.discard_snapshot
             yield discarded.clear  # This closes the file, which is slow.
         return self._log.snapshot.index
@@ -624,7 +639,7 @@ class Compactor:
     def _compact_now(self, job: _Compaction) -> _Steps:
         if job.replayed is not None:
             index, state = job.replayed
-            if index != self.stale_index:
+            if index != self.capture_index:
                 return index  # A forced or received snapshot has come first.
             yield from self._discard_deferred()
         elif self._compact.discard:
@@ -709,6 +724,26 @@ class Compactor:
             return (yield from self._replace_prefix(job, snapshot))
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
+
+    def _install_deferred(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
+        """Replace the log prefix with a snapshot that may have waited for weeks, unless it is damaged by now."""
+        is_intact = yield self._verify_deferred
+        if not is_intact or self._is_superseded(snapshot.index):
+            return (yield from self._discard_deferred())
+        return (yield from self._replace_prefix(job, snapshot))
+
+    def _verify_deferred(self) -> bool:
+        """Return whether the deferred snapshot still matches its checksums. This runs in the background."""
+        if not isinstance(self._log, FileLog | StoreLog):
+            return True  # Other logs need not implement `find_snapshot`.
+        try:
+            found = self._log.find_snapshot()
+        except StorageError as error:
+            logger.warning("%s: the deferred snapshot is unreadable: %s", self._id, error)
+            return False
+        if found is not None:
+            found.close()
+        return found is not None
 
     def _replace_prefix(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
         """Replace the log prefix with the snapshot."""

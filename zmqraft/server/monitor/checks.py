@@ -814,7 +814,10 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
     elif peer.status.get("discard"):
         shrink = "lower data.compact.keepBytes and restart, which DELETES old entries"
     elif peer.status.get("keepBytes"):
-        shrink = "lower data.compact.keepBytes and restart, provided that the state machine has snapshots"
+        shrink = (
+            "lower data.compact.keepBytes and restart, if the state machine has snapshots. A state on disk needs "
+            "zmqraft snapshot instead, which DELETES all retained entries"
+        )
     else:
         shrink = "enable snapshots, if the state machine lacks snapshot() and restore()"
     return f"Enlarge the disk, delete unrelated files, or {shrink}. Never delete log or snapshot files."

@@ -23,6 +23,7 @@ from zmqraft.constants import (
     ENTRIES_NOT_LEADER,
     ENTRIES_SNAPSHOT,
     INTEGER_MAX,
+    PACKED_APPEND_SIZE_MAX,
     REQUEST_ENTRIES_COUNT_MAX,
 )
 from zmqraft.errors import CorruptionError, LocalProtocolError, RemoteProtocolError, StorageError
@@ -42,6 +43,10 @@ STREAMS_PER_CONNECTION_MAX = 64
 _PACKED_FACTOR = 4
 #: Bytes of replies per loop iteration. Without a limit, a busy machine could delay heartbeats until followers time out.
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
+#: The most bytes by which fast writes raise that limit, and the window of a packed stream.
+_BOOST_SIZE_MAX = 14 * 1024 * 1024
+#: Seconds over which those writes are measured. Readers that pause for longer get no boost.
+_BOOST_INTERVAL = 1.0
 #: Seconds between attempts to resume streams that are paused by backpressure.
 _RESUME_INTERVAL = 0.01
 #: Maximum number of readers that can resume the download of a rewritten snapshot.
@@ -124,6 +129,10 @@ class EntryStreams:
         self._downloaders: deque[bytes | Route] = deque(maxlen=_DOWNLOADERS_MAX)
         self._earlier_downloaders: deque[bytes | Route] = deque(maxlen=_DOWNLOADERS_MAX)
         self._rewrite_count = 0
+        # The time and the end index of the last request that found new entries, and the resulting boost in bytes.
+        self._measured_at = -math.inf
+        self._measured_index = 0
+        self._boost_size = 0
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -179,6 +188,7 @@ class EntryStreams:
         if count == 0:
             self._remove(route)
             return
+        self._measure_writes(end_index, now)
         stream = self._streams.get(route)
         position = (previous_index, offset)
         if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == position:
@@ -213,6 +223,23 @@ class EntryStreams:
             self._paused[route] = None
         else:
             yield from self._send_replies(route, stream, now)
+
+    def _measure_writes(self, end_index: int, now: float) -> None:
+        """Let readers get twice as much as was committed between two requests.
+
+        One iteration can append megabytes. With fixed limits, even the fastest reader would then fall behind.
+        """
+        if now > self._measured_at + _BOOST_INTERVAL:
+            self._boost_size = 0
+        elif end_index > self._measured_index:
+            first_index = max(self._measured_index + 1, self._log.first_index)
+            size = 2 * self._log.size_between(first_index, end_index)
+            # Batches vary widely, so the boost decays slowly.
+            self._boost_size = min(max(size, self._boost_size * 7 // 8), _BOOST_SIZE_MAX)
+        else:
+            return
+        self._measured_at = now
+        self._measured_index = end_index
 
     def report_deferred(self, route: Route, callback: Callable[[int], None]) -> None:
         """Call ``callback`` with the size in bytes of the replies that `resume` sends for a stream, if it exists."""
@@ -346,7 +373,7 @@ class EntryStreams:
     def _maybe_pause(self, route: Route, now: float) -> bool:
         """Pause a stream if this iteration has sent enough, or its client is slow to read. Return whether it did."""
         identity, _ = route
-        is_over_budget = self._unread.pending_size >= ITERATION_SIZE_MAX
+        is_over_budget = self._unread.pending_size >= ITERATION_SIZE_MAX + self._boost_size
         if not is_over_budget and self._unread.has_capacity(identity):
             return False
         self._paused[route] = None
@@ -378,7 +405,10 @@ class EntryStreams:
             stream.finished = True
             # The fields are (status, True if the entries are packed or else None, last index).
             return encode(ENTRIES_LAST, None, stream.end_index), None
-        size_max = _PACKED_FACTOR * self._size_max if stream.use_packing else self._size_max
+        size_max = self._size_max
+        if stream.use_packing:
+            boosted_size = min(self._boost_size // self._pipelines, PACKED_APPEND_SIZE_MAX)
+            size_max = max(_PACKED_FACTOR * size_max, boosted_size)
         batch = self._log.read(first, last, size_max)
         stream.previous_index = batch.last_index
         if stream.remaining is not None:
