@@ -226,6 +226,19 @@ def test_commands_of_the_guide(tmp_path: Path) -> None:
         wait_for(lambda: stored_count("events.db") == 1000, "all events")
 
 
+def test_consumer_refuses_a_recreated_cluster(tmp_path: Path) -> None:
+    for is_recreated in (False, True):
+        with contextlib.chdir(tmp_path), LocalCluster(size=1) as cluster:
+            shutil.copy(cluster.config, "cluster.yaml")
+            cluster.client().request_update(None, b"event")
+            with Process(*PYTHON, EXAMPLE / "consumer.py", "events.db") as consumer:
+                if is_recreated:
+                    assert consumer.finish() == 1
+                    assert consumer.has_logged("another cluster"), consumer
+                else:
+                    consumer.readline()
+
+
 def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
     names: dict[str, Any] = {}
     exec(blocks("python")[2], names)
