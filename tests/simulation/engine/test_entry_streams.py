@@ -221,12 +221,12 @@ def test_paused_stream_does_not_switch_to_later_snapshot() -> None:
     assert server.request(0) == [(SNAPSHOT, 20, 0, 5, 3, b"later")]
 
 
-@pytest.mark.parametrize(("pause", "last_index"), [(0.1, 400), (5.0, 80)])
+@pytest.mark.parametrize(("pause", "last_index"), [(0.1, 400), (5.0, 81)])
 def test_window_grows_with_the_writes(pause: float, last_index: int) -> None:
     """A reader gets 6 MB in one round trip, if that much was written during the previous one."""
-    server = Server([])
+    server = Server([1])
     server.request(0)
-    server.log.append(entries(1, [16_000] * 400))
+    server.log.append(entries(2, [16_000] * 399))
     *_, (frames, _) = server.streams.request(ROUTE, 0, None, None, 400, pause, use_packing=True)
     assert server.decode(frames)[1] == last_index
 
