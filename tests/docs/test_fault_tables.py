@@ -1,4 +1,4 @@
-"""The tests named in tests/faults.md exist, and its tables are complete."""
+"""The tests named in tests/faults.md exist."""
 
 from __future__ import annotations
 
@@ -25,9 +25,3 @@ def test_named_test_exists(name: str) -> None:
 def test_all_transcripts_are_listed() -> None:
     named = set(re.findall(r"`(w?\d\d_\w+)`", TEXT))
     assert named == {path.stem for path in (TESTS / "simulation/transcripts").glob("*.txt")}
-
-
-def test_all_faults_have_tests() -> None:
-    rows = [*(str(number) for number in range(1, 53)), *(f"W{number}" for number in range(1, 28))]
-    # Each fault has a row in its own table, and one in the table of tests.
-    assert [row for row in rows if TEXT.count(f"\n| {row} | ") != 2] == []

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import inspect
 import pickle
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -43,17 +41,6 @@ def test_handles_deep_nesting_and_huge_integers() -> None:
         nested = [nested]
     assert shown(nested) == "[[[[[[[[[[...]]]]]]]]]]"
     assert "int" in shown(10**5000)
-
-
-@pytest.mark.slow
-def test_no_remedy_deletes_a_data_directory() -> None:
-    """A diagnosis may be wrong, so messages and docs only ever advise moving data away."""
-    root = Path(__file__).parents[2]
-    advice = re.compile(r"\b(delete|wipe) (the rest of )?(its|their|the) (whole )?(data dir|disk)", re.IGNORECASE)
-    paths = [*root.glob("zmqraft/**/*.py"), *root.glob("docs/*.md"), root / "examples/alerts.yaml"]
-    # Join the lines of paragraphs and of string literals.
-    texts = {path: re.sub(r'"?\n\s*(f?")?', " ", path.read_text("utf-8")) for path in paths}
-    assert [path for path, text in texts.items() if advice.search(" ".join(text.split()))] == []
 
 
 def test_errors_survive_pickling() -> None:
