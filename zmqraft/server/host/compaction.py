@@ -84,7 +84,8 @@ _IDS_PER_ITERATION = 32768
 
 _RETAINED_ON_FULL_DISK = (
     "data.compact.keepBytes retains its entries, although the disk is nearly full. If the state is in memory, restart "
-    "the peer to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers lose them all"
+    "the peer with the same release to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers "
+    "lose them all"
 )
 #: The end of the error message about a state machine that provides no snapshot.
 NO_SNAPSHOT = 'does not implement snapshot(), or that returned None or yielded nothing; for an empty state, use b""'

@@ -815,8 +815,8 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
         shrink = "lower data.compact.keepBytes and restart, which DELETES old entries"
     elif peer.status.get("keepBytes"):
         shrink = (
-            "lower data.compact.keepBytes and restart, if the state machine has snapshots. A state on disk needs "
-            "zmqraft snapshot instead, which DELETES all retained entries"
+            "lower data.compact.keepBytes and restart the same release, if the state machine has snapshots. A state on "
+            "disk needs zmqraft snapshot instead, which DELETES all retained entries"
         )
     else:
         shrink = "enable snapshots, if the state machine lacks snapshot() and restore()"
