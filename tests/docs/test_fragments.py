@@ -18,7 +18,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue, Peer
-from zmqraft.testing import LocalCluster, MemoryPeer
+from zmqraft.testing import LocalCluster, MemoryPeer, check_state_machine
 
 
 @dataclass
@@ -101,6 +101,25 @@ def test_constructors_with_keys() -> None:
     assert len(calls) == 5
     for call in calls:
         run(f"{call}.close()", office=KeyValue(), PEERS={"a": url})
+
+
+def test_word_counter_variants() -> None:
+    program, validation, generator, _ = blocks("log-layer")
+    _, producer, _, messages = blocks("log-clients")
+    names = run(program + validation + generator + messages)
+
+    class Words(names["VersionedWords"]):
+        apply = names["apply"]
+        snapshot = names["snapshot"]
+
+    first, rejected, second = check_state_machine(Words, [b"tea", b"\xff", b"tea"])
+    assert (first, second) == (b"1", b"2")
+    assert isinstance(rejected, zmqraft.CommandError)
+    with LocalCluster(Words, size=1) as cluster:
+        client = cluster.client()
+        run(producer, client=client)
+        assert client.query(b"sugar") == b"1"
+        assert client.request_message(b"version") == [b"2.1"]
 
 
 def test_deadlines() -> None:

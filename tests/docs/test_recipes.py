@@ -42,20 +42,23 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("name", ["recipes", "migration", "django", "rate-limits", "log-layer"])
+@pytest.mark.parametrize(
+    "name", ["recipes", "migration", "django", "rate-limits", "log-layer", "log-clients", "log-subscribers"]
+)
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    # Three snippets are not files. The next test, test_readme.py and simulation/test_calls.py each run one.
-    assert len(shown) == page.count("```python") - (3 if name == "log-layer" else 0)
+    # Some snippets are not files. test_fragments.py and simulation/test_calls.py run them.
+    assert len(shown) == page.count("```python") - (3 if name in ("log-layer", "log-clients") else 0)
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 
 
 def test_log_layer_testing_example() -> None:
-    page = (ROOT / "docs/log-layer.md").read_text(encoding="utf-8")
-    (snippet,) = re.findall(r"^```python\n(from words import.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    subprocess.run([sys.executable, "-W", "error", "-c", snippet], cwd=ROOT / "examples", check=True)
+    page = (ROOT / "docs/log-testing.md").read_text(encoding="utf-8")
+    check, failover = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    for snippet in (check, failover):
+        subprocess.run([sys.executable, "-W", "error", "-c", snippet], cwd=ROOT / "examples", check=True)
 
 
 # --- web applications -------------------------------------------------------------------------------------------------

@@ -423,9 +423,9 @@ def test_refused_batch_gives_each_caller_only_its_own_id() -> None:
 
 
 def documented_retry_loop(cluster: CallCluster) -> Any:
-    """Return the function of docs/log-layer.md, "When an update fails", on the cluster's clocks."""
-    page = (Path(__file__).parents[2] / "docs/log-layer.md").read_text(encoding="utf-8")
-    (source,) = re.findall(r"### When an update fails.*?```python\n(.*?)```", page, re.DOTALL)
+    """Return the function of docs/log-clients.md, "When an update fails", on the cluster's clocks."""
+    page = (Path(__file__).parents[2] / "docs/log-clients.md").read_text(encoding="utf-8")
+    (source,) = re.findall(r"## When an update fails.*?```python\n(.*?)```", page, re.DOTALL)
     names: dict[str, Any] = {}
     exec(source, names)
     numbers = itertools.count()

@@ -278,7 +278,7 @@ class RaftRequests(ZmqProtocolSocket):
     ) -> Future[int]:
         """Send an update without waiting for it to commit.
 
-        Updates are committed in the order of the calls; see docs/log-layer.md, "Order of updates". To wait for all of
+        Updates are committed in the order of the calls; see docs/log-clients.md, "Order of updates". To wait for all of
         them, call `flush`.
 
         This call blocks only while ``in_flight_max`` updates or 64 MiB are in flight. Cancelling the future stops

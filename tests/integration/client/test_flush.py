@@ -1,4 +1,4 @@
-"""The promises of docs/log-layer.md, "Ending a producer", for clients and peers, blocking and asyncio."""
+"""The promises of docs/log-clients.md, "Ending a producer", for clients and peers, blocking and asyncio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps submitted updates from being lost in silence. See docs/log-layer.md, "Ending a producer".
+"""Keeps submitted updates from being lost in silence. See docs/log-clients.md, "Ending a producer".
 
 A producer often ignores the futures of ``submit``, so it would notice neither a failure, nor that it has closed its
 client too early. Only those futures are tracked. A call that waits for its own result never passes through here.
