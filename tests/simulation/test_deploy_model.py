@@ -67,7 +67,7 @@ FAILED_UPGRADE = Reason("the upgrade has failed", SchemaError)
 MISSING_COMMAND = Reason("the leader lacks the command", SchemaError)
 # deploys.md, "Rollback": values of new classes raise `DecodeError` until the new code is back.
 MISSING_CLASS = Reason("the code lacks the class", DecodeError)
-# deploys.md, the contract: `KeyValue` hands out read-only values.
+# limits.md, "Read-only values": `KeyValue` hands out read-only values.
 READ_ONLY = Reason("the value is read-only", TypeError)
 # `JobQueue.take` in the API reference.
 NO_JOB = Reason("no job is ready", IndexError)
