@@ -86,7 +86,7 @@ def count(process: Process, peer_id: str) -> int:
 
 @pytest.mark.quick
 def test_readme_counter(pages: Pages) -> None:
-    program, _ = blocks(pages.read("README.md"), "python")
+    program, _, _ = blocks(pages.read("README.md"), "python")
     (pages.directory / "counter.py").write_text(program)
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
     numbers = [count(process, peer_id) for peer_id, process in processes.items()]
@@ -99,8 +99,14 @@ def test_readme_counter(pages: Pages) -> None:
 
 
 @pytest.mark.quick
-def test_readme_log_layer(pages: Pages) -> None:
-    _, program = blocks(pages.read("README.md"), "python")
+def test_readme_plain_log(pages: Pages) -> None:
+    _, program, _ = blocks(pages.read("README.md"), "python")
+    assert pages.run(f"{sys.executable} -W error -", input=program) == "b'created' b'paid'\n"
+
+
+@pytest.mark.quick
+def test_readme_state_machine(pages: Pages) -> None:
+    _, _, program = blocks(pages.read("README.md"), "python")
     assert pages.run(f"{sys.executable} -W error -", input=program) == "b'1'\nb'2'\nb'2'\n"
 
 
@@ -156,7 +162,7 @@ def test_operations_commands(pages: Pages) -> None:
 
 
 def test_log_layer_guide(pages: Pages) -> None:
-    """Run the programs of docs/log-layer.md."""
+    """Run the programs of docs/log-layer.md, docs/log-clients.md and docs/log-subscribers.md."""
     for name in ("words.py", "words_client.py", "words_subscriber.py"):
         (pages.directory / name).write_text(pages.read(f"examples/{name}"))
     # A snapshot on request saves writing 64 MiB.
