@@ -9,6 +9,7 @@ import shlex
 import shutil
 import sqlite3
 import sys
+import textwrap
 from pathlib import Path
 
 import httpx
@@ -19,6 +20,8 @@ from support.local_cluster import wait_for
 from support.process import Process, pytest_command, run_checked
 
 ROOT = Path(__file__).parents[2]
+GUIDE = (ROOT / "docs/ledger.md").read_text(encoding="utf-8")
+PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture
@@ -36,8 +39,16 @@ def test_types(ledger: Path) -> None:
     run_checked(sys.executable, "-m", "mypy", *arguments, cwd=ledger, env={"MYPYPATH": str(ROOT)})
 
 
+def test_excerpts_match_the_example() -> None:
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "examples/ledger").glob("*.py"))
+    excerpts = PYTHON_BLOCK.findall(GUIDE)
+    assert excerpts
+    for excerpt in excerpts:
+        assert excerpt in source or textwrap.indent(excerpt, "    ") in source
+
+
 def test_guide(ledger: Path) -> None:
-    page = replace_ports((ROOT / "docs/ledger.md").read_text(encoding="utf-8"))
+    page = replace_ports(PYTHON_BLOCK.sub("", GUIDE))
     page = re.sub(r"\b(zmqraft|uvicorn) (?=init|alarm|--factory)", rf"{sys.executable} -m \1 ", page)
     page = page.replace("python read_model", f"{sys.executable} read_model")
     lines = [shlex.split(line) for line in re.findall(r"^    (.*)$", page, re.MULTILINE)]
