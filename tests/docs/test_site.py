@@ -1,26 +1,41 @@
-"""The API reference covers the public names, with cross-references and source links."""
+"""The site builds without warnings, and shows the public API, the command's options and the examples."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
+from html import unescape
 from pathlib import Path
 
+import click
 import pytest
 
 from support.reference import ENTRIES
+from zmqraft.cli.commands import zmqraft_group
 
 ROOT = Path(__file__).parents[2]
 
 pytest.importorskip("sphinx_copybutton", reason="the site needs the `docs` extra")
 
 
-def test_reference(tmp_path: Path) -> None:
+def test_site(tmp_path: Path) -> None:
+    """This is a single test because the build is slow, and each xdist worker would repeat a fixture."""
     # Sphinx keeps its document trees until the end, so garbage collection would only waste time.
     sphinx = "import gc, runpy; gc.disable(); runpy.run_module('sphinx', run_name='__main__')"
     subprocess.run([sys.executable, "-c", sphinx, "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
-    html = "".join(path.read_text(encoding="utf-8") for path in (tmp_path / "docs/reference").glob("*.html"))
+    check_reference(tmp_path)
+    check_command(tmp_path, zmqraft_group, "zmqraft")
+    check_guides(tmp_path)
+    check_examples(tmp_path)
+
+
+def visible_text(html: str) -> str:
+    return unescape(re.sub(r"<[^>]+>", "", html))
+
+
+def check_reference(site: Path) -> None:
+    html = "".join(path.read_text(encoding="utf-8") for path in (site / "docs/reference").glob("*.html"))
     anchors = set(re.findall(r' id="(zmqraft[\w.]+)"', html))
     assert anchors == ENTRIES
     assert {"zmqraft.JobQueue.put", "zmqraft.KeyValue.get"} <= anchors
@@ -29,5 +44,44 @@ def test_reference(tmp_path: Path) -> None:
     assert 'href="../../_modules/zmqraft/replicated/peer.html' in refresh
     defaults = set(re.findall(r'"default_value"><span class="pre">([^<]+)', html))
     assert {default for default in defaults if default.isupper()} == {"OS_FILE_SYSTEM"}
-    assert (tmp_path / "index.html").exists()
-    assert "docs/reference.html" in (tmp_path / "llms.txt").read_text(encoding="utf-8")
+    assert set(re.findall(r"\b_[A-Za-z]\w*", visible_text(html))) == set()
+    assert 'href="tcp:' not in html
+    assert (site / "index.html").exists()
+    assert "docs/reference.html" in (site / "llms.txt").read_text(encoding="utf-8")
+
+
+def check_command(site: Path, command: click.Command, anchor: str) -> None:
+    """The command and each of its subcommands have a section with all their options."""
+    html = (site / "docs/reference/command.html").read_text(encoding="utf-8")
+    section = html.partition(f'<section id="{anchor}">')[2].partition("<section")[0]
+    assert section, anchor
+    shown = set(re.findall(r'descname"><span class="pre">(-[\w-]+)', section))
+    options = [option for option in command.params if isinstance(option, click.Option)]
+    assert shown == {name for option in options for name in option.opts + option.secondary_opts}, anchor
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            check_command(site, subcommand, f"{anchor}-{name}")
+
+
+def check_guides(site: Path) -> None:
+    """Names link to the reference, and GitHub's warnings are admonitions."""
+    html = "".join(path.read_text(encoding="utf-8") for path in (site / "docs").glob("*.html"))
+    assert 'href="reference/exceptions.html#zmqraft.errors.CommandError"' in html
+    assert 'href="reference/log-clients.html#zmqraft.client.ZmqRaftClient"' in html
+    assert 'href="reference/command.html#zmqraft-snapshot"' in html
+    assert 'class="admonition warning"' in html
+    assert "[!WARNING]" not in html
+
+
+def check_examples(site: Path) -> None:
+    """Each link to an example opens a page with its code."""
+    html = "".join(path.read_text(encoding="utf-8") for path in (site / "docs").glob("*.html"))
+    examples = set(re.findall(r'href="\.\./(examples/[^"]+)\.html"', html))
+    assert {"examples/ledger/ledger.py", "examples/tickets/kubernetes.yaml"} <= examples
+    for example in examples:
+        page = (site / f"{example}.html").read_text(encoding="utf-8")
+        assert (ROOT / example).read_text(encoding="utf-8") in visible_text(page), example
+    assert not (site / "_downloads").exists()
