@@ -386,9 +386,11 @@ def test_life_cycle(tmp_path: Path) -> None:
         compare("abc")
 
         # Grow the log until it is compacted, so that the new member and the backup need a snapshot.
-        for _ in range(100):
+        for _ in range(1000):
             client.apply(statement("SELECT length(?)", "x" * (1 << 20)))
-        wait_for(lambda: client.request_log_info().first_index > 1, "a compaction")
+            if client.request_log_info().first_index > 1:
+                break
+        assert client.request_log_info().first_index > 1
 
         # Replace c with d.
         peers["c"].close()
