@@ -382,5 +382,6 @@ def test_custom_plain_log_discards(tmp_path: Path, log: Callable[[Settings], Log
             cluster.add(without_discard(cluster.settings["c"]), Count(), log=log)
         cluster.write(20)
         cluster.compact()
-        cluster.start("c", log=log)
+        # All peers restart, or c could catch up from the RPCs that are still queued in the leader's socket.
+        cluster.start(log=log)
         assert cluster.readable("c") == [*range(30, 40)]
