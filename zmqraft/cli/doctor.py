@@ -30,7 +30,7 @@ _RECHECK_DELAY_S = 2.0
 def doctor(cluster: ClusterAddress, as_json: bool) -> int:
     """Diagnose problems and suggest fixes.
 
-    With a configuration file, also examines the data directories of stopped peers on this host.
+    With a configuration file, also checks whether the disk of a stopped peer on this host is nearly full.
 
     Exits with 0 if the cluster is healthy, 1 if there are problems, and 3 if it cannot accept writes.
     """
