@@ -249,7 +249,8 @@ class RaftRequests(ZmqProtocolSocket):
         """Append an entry to the log, and wait until the leader has committed and applied it.
 
         The request id makes an update idempotent. If any client retries it with the same id before the id expires
-        (after several hours by default), the entry is appended only once, and the same index is returned.
+        (after several hours by default, or sooner on a busy cluster), the entry is appended only once, and the same
+        index is returned.
 
         Args:
             request_id: An id from `~zmqraft.protocol.new_request_id`, or None to generate one. Pass your own if you
