@@ -22,15 +22,24 @@ def processes_of(directory: Path) -> list[str]:
     return [command for command in command_lines() if str(directory) in command and CODE not in command]
 
 
+def is_under_way(directory: Path) -> bool:
+    """Return whether two runs have peers, and at least one of them has a client.
+
+    A run on a busy machine starts over soon after its clients have started, so both may never have clients at once.
+    """
+    commands = processes_of(directory)
+    peers = " ".join(command for command in commands if " run -c " in command)
+    has_client = any("chaos.client" in command for command in commands)
+    return has_client and "/seed-1-" in peers and "/seed-2-" in peers
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.parametrize("topology", [[], ["--proxies"]], ids=["namespaces", "proxies"])
 def test_leaves_no_processes_or_mounts(tmp_path: Path, topology: list[str], number: signal.Signals) -> None:
     options = ["--runs", "3", "--jobs", "2", "--seconds", "30", "--directory", str(tmp_path), *topology]
     command = [sys.executable, "-c", CODE, *options]
     with Process(*command) as process:
-        # Wait for the peers and clients of two runs.
-        wait_for(lambda: sum("chaos.client" in each for each in processes_of(tmp_path)) >= 8, "clients")
-        assert sum(" run -c " in each for each in processes_of(tmp_path)) >= 6
+        wait_for(lambda: is_under_way(tmp_path), "the peers of two runs, and a client")
         process.send_signal(number)
         process.wait(WAIT_TIMEOUT_S)
     wait_for(lambda: not processes_of(tmp_path), "all processes to exit")
