@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import sys
 import threading
@@ -12,6 +11,8 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Final
+
+from zmqraft._collector import stack_of
 
 #: Seconds after which a call counts as stuck.
 HANG_TIMEOUT: Final = 3.0
@@ -64,31 +65,12 @@ class HangDetector:
         """Return where each call runs and its stack, by its outermost frame."""
         stacks = [("a task", [*_awaited_frames(task.get_coro())]) for task in asyncio.all_tasks(self._loop)]
         # The threads come last, because only a thread has the whole stack of a task that blocks its event loop.
-        stacks += _thread_stacks([*self._get_threads()])
+        stacks += [(f"the thread {thread.name!r}", stack_of(thread)) for thread in self._get_threads()]
         calls = {}
         for place, stack in stacks:
             if frames := _application_frames(stack):
                 calls[frames[0]] = (place, frames)
         return calls
-
-
-def _thread_stacks(threads: list[threading.Thread]) -> list[tuple[str, list[FrameType]]]:
-    """Return a description and the stack of each running thread, with the outermost frame first."""
-    # In Python 3.11, reading `f_back` can start a garbage collection, during which the thread may free that frame.
-    was_enabled = gc.isenabled()
-    if was_enabled:
-        gc.disable()
-    try:
-        stacks = []
-        innermost_frames = sys._current_frames()
-        for thread in threads:
-            if thread.ident in innermost_frames:
-                frames = [frame for frame, _ in traceback.walk_stack(innermost_frames[thread.ident])]
-                stacks.append((f"the thread {thread.name!r}", frames[::-1]))
-        return stacks
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def _awaited_frames(coroutine: Any) -> Iterator[FrameType]:

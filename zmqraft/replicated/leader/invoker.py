@@ -8,7 +8,6 @@ the caller. The invoker also counts the slow and failing calls, for ``zmqraft do
 from __future__ import annotations
 
 import dis
-import gc
 import os
 import sys
 import sysconfig
@@ -20,6 +19,7 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import Any, Final
 
+from zmqraft._collector import pause_collector, resume_collector
 from zmqraft._logging import get_logger
 from zmqraft.config.settings import ObjectLimits
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
@@ -57,11 +57,6 @@ _FRAME_COUNT_MAX: Final = 8
 _STANDARD_LIBRARY: Final = (os.path.join(sysconfig.get_path("stdlib"), ""), "<frozen ")
 #: The file names of installed packages contain one of these.
 _PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")
-
-#: The ids of the upgrade transactions for which the garbage collector is disabled. There can be several at once,
-#: because a process can run several peers.
-_uncollected: set[int] = set()
-_collector_lock: Final = threading.Lock()
 
 
 @dataclass(slots=True)
@@ -390,30 +385,18 @@ def _without_collector(transaction: Transaction, run: Callable[[], Outcome], sec
     """Run an upgrade without the garbage collector, which would hold the GIL for seconds over millions of values."""
     # An aborted upgrade may be stuck in a blocking call forever, and never reach the `finally` below. So a timer also
     # enables the collector again.
-    fallback = threading.Timer(seconds_max, _resume_collector, [transaction])
+    fallback = threading.Timer(seconds_max, resume_collector, [transaction])
     fallback.daemon = True
     fallback.start()
     try:
-        with _collector_lock:
-            # If the application itself has disabled the collector, do not register, so that it stays disabled.
-            if _uncollected or gc.isenabled():
-                _uncollected.add(id(transaction))
-                gc.disable()
+        pause_collector(transaction)
         return run()
     finally:
         # Free the writes in chunks. Freeing all of them at once would also hold the GIL for a long time.
         while transaction.writes:
             del transaction.writes[-1024:]
-        _resume_collector(transaction)
+        resume_collector(transaction)
         fallback.cancel()
-
-
-def _resume_collector(transaction: Transaction) -> None:
-    """Enable the garbage collector again, unless another upgrade is still running. Idempotent."""
-    with _collector_lock:
-        if _uncollected == {id(transaction)}:
-            gc.enable()
-        _uncollected.discard(id(transaction))
 
 
 def _is_application(frame: FrameType, definition: Definition) -> bool:

@@ -20,6 +20,7 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from zmqraft._collector import stack_of
 from zmqraft.server.host.interface import Wakeup
 
 _T = TypeVar("_T")
@@ -165,16 +166,12 @@ def _interrupt(thread: threading.Thread) -> None:
 def _application_stack(thread: threading.Thread) -> str:
     """Format the stack of a thread, without the frames that lead to the application's code."""
 
-    def is_outer(place: tuple[FrameType, int]) -> bool:
-        frame, _ = place
+    def is_outer(frame: FrameType) -> bool:
         module_name = frame.f_globals.get("__name__")
         return f"{module_name}.".startswith(_OUTER_MODULES)
 
-    innermost = sys._current_frames().get(thread.ident or 0)
-    if innermost is None:
-        return ""
-    outermost_first = reversed(list(traceback.walk_stack(innermost)))
-    summary = traceback.StackSummary.extract(dropwhile(is_outer, outermost_first))
+    frames = dropwhile(is_outer, stack_of(thread))
+    summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames)
     return "".join(summary.format())
 
 

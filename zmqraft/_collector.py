@@ -1,0 +1,49 @@
+"""Pauses the garbage collector, for the code that a collection would stall or crash.
+
+The collector has one switch for the whole process, but several threads may need a pause at once. So each pause has an
+owner, and the last owner to finish enables the collector again.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import traceback
+from types import FrameType
+from typing import Final
+
+_owner_ids: set[int] = set()
+#: Protects `_owner_ids` and the collector's switch.
+_lock: Final = threading.Lock()
+
+
+def pause_collector(owner: object) -> None:
+    """Disable the garbage collector until `resume_collector` is called with the same ``owner``."""
+    with _lock:
+        # If the application itself has disabled the collector, do not register, so that it stays disabled.
+        if _owner_ids or gc.isenabled():
+            _owner_ids.add(id(owner))
+            gc.disable()
+
+
+def resume_collector(owner: object) -> None:
+    """Enable the garbage collector again, unless another owner has paused it too. Idempotent."""
+    with _lock:
+        if _owner_ids == {id(owner)}:
+            gc.enable()
+        _owner_ids.discard(id(owner))
+
+
+def stack_of(thread: threading.Thread) -> list[FrameType]:
+    """Return the frames of a thread that may be running, from the outermost one. A finished thread has none."""
+    owner = object()
+    try:
+        # In Python 3.11, reading `f_back` can start a collection, during which the thread may free that frame.
+        pause_collector(owner)
+        innermost = sys._current_frames().get(thread.ident or 0)
+        if innermost is None:
+            return []
+        return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
+    finally:
+        resume_collector(owner)
