@@ -328,6 +328,8 @@ class RaftRequests(ZmqProtocolSocket):
     ) -> UpdatesStream:
         """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
 
+        Iterate over the result to its end, because only the iteration sends the updates.
+
         ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. While
         ``updates`` blocks, no indexes are returned; use `submit_update` for a slow producer. After a failover, the
         updates in flight are retried with the same ids.

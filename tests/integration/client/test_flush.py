@@ -324,3 +324,18 @@ def test_only_one_dropped_error_is_kept() -> None:
     del error
     assert sum(reference() is not None for reference in references) == 1
     tracker.close()
+
+
+@pytest.mark.parametrize("producer", ["client", "asyncio-client"], indirect=True)
+def test_stream_that_is_never_iterated_warns(producer: Producer, warnings: Callable[[], list[str]]) -> None:
+    async def scenario() -> None:
+        async with producer.block():
+            stream = producer.target.request_updates([b"sent"])
+            assert await finished(next(stream) if isinstance(stream, Iterator) else anext(stream))
+            del stream
+            assert warnings() == []
+            producer.target.request_updates([b"forgotten"])
+
+    asyncio.run(scenario())
+    [warning] = warnings()
+    assert "request_updates()" in warning

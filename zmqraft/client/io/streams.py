@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, cast
 
+from zmqraft._logging import get_logger
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.updates import Batch, Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
@@ -23,6 +24,8 @@ from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, attach_request_id, copy_for_call
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
+
+_log = get_logger("zmqraft.client")
 
 #: Approximate number of batches that an update stream keeps in flight.
 _PIPELINE_DEPTH = 4
@@ -384,6 +387,7 @@ class UpdatesStream(Stream[int]):
         # An error from the caller's iterable, or about one of its items. It is raised after all earlier updates have
         # finished.
         self._source_error: BaseException | None = None
+        self._started = False
         # Whether the iteration has reached its end or an error.
         self._ended = False
         # Whether `close` has been called.
@@ -394,6 +398,7 @@ class UpdatesStream(Stream[int]):
         return next(self._indexes, None)
 
     async def __anext__(self) -> int:
+        self._started = True
         batches = self._pipeline.batches
         while True:
             index = next(self._indexes, None)
@@ -473,6 +478,9 @@ class UpdatesStream(Stream[int]):
             await self._source.close()
 
     def __del__(self) -> None:
-        is_initialized = hasattr(self, "_closed")  # The constructor may have failed.
-        if is_initialized and not (self._ended or self._closed):
+        if not hasattr(self, "_closed"):
+            return  # The constructor has failed.
+        if not self._started:
+            _log.warning("request_updates() has submitted nothing, because its result was never iterated; loop over it")
+        if not (self._ended or self._closed):
             self._driver.call_from_finalizer(self._pipeline.finish)
