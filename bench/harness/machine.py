@@ -20,12 +20,14 @@ def describe(directory: Path, rounds: int) -> str:
     """Return a Markdown paragraph about the test environment. Call it before the benchmark raises the load average."""
     model = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     cpu = model[1].strip() if model else platform.machine()
-    runs = f"Medians of {rounds} rounds" if rounds > 1 else "One round"
+    load, _, _ = os.getloadavg()
+    runs = f"are the medians of {rounds} benchmark runs" if rounds > 1 else "are from a single benchmark run"
     return (
-        f"{runs} on {len(os.sched_getaffinity(0))} cores ({cpu}), "
+        f"These figures {runs} on {len(os.sched_getaffinity(0))} cores ({cpu}), "
         f"Linux {platform.release()}, {file_system(directory)},\n"
         f"{describe_python()}, libzmq {zmq.zmq_version()} "
-        f"and zmqraft {zmqraft.__version__} ({BUILD}). Initial load average: {os.getloadavg()[0]:.2f}."
+        f"and zmqraft {zmqraft.__version__} ({BUILD} build).\n"
+        f"Other work on a machine slows a benchmark; the load average just before this one was {load:.2f}."
     )
 
 
