@@ -6,16 +6,18 @@ owner, and the last owner to finish enables the collector again.
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import os
 import sys
 import threading
 import traceback
+from collections.abc import Iterator
 from types import FrameType
-from typing import Final
 
 _owner_ids: set[int] = set()
 #: Protects `_owner_ids` and the collector's switch.
-_lock: Final = threading.Lock()
+_lock = threading.Lock()
 
 
 def pause_collector(owner: object) -> None:
@@ -35,15 +37,37 @@ def resume_collector(owner: object) -> None:
         _owner_ids.discard(id(owner))
 
 
-def stack_of(thread: threading.Thread) -> list[FrameType]:
-    """Return the frames of a thread that may be running, from the outermost one. A finished thread has none."""
+@contextlib.contextmanager
+def paused_collector() -> Iterator[None]:
+    """Pause the garbage collector during a block, as any code must that reads the frames of another thread.
+
+    In Python 3.11, reading `f_back` or `cr_frame` can start a collection, during which that thread may free the frame.
+    """
     owner = object()
     try:
-        # In Python 3.11, reading `f_back` can start a collection, during which the thread may free that frame.
         pause_collector(owner)
+        yield
+    finally:
+        resume_collector(owner)
+
+
+def stack_of(thread: threading.Thread) -> list[FrameType]:
+    """Return the frames of a thread that may be running, from the outermost one."""
+    with paused_collector():
         innermost = sys._current_frames().get(thread.ident or 0)
         if innermost is None:
             return []
         return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
-    finally:
-        resume_collector(owner)
+
+
+def _reset_after_fork() -> None:
+    """End all pauses in a child process, which lacks the threads that would end them."""
+    global _lock
+    _lock = threading.Lock()
+    if _owner_ids:
+        _owner_ids.clear()
+        gc.enable()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_reset_after_fork)

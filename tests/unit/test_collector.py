@@ -3,35 +3,40 @@
 from __future__ import annotations
 
 import gc
+import os
 import subprocess
 import sys
 import threading
 
-from zmqraft._collector import pause_collector, resume_collector, stack_of
+import pytest
 
-PROGRAM = """
-import gc, threading, time
+from zmqraft._collector import paused_collector, stack_of
+
+#: Evaluates its argument while another thread runs a task.
+READER = """
+import asyncio, gc, sys, threading, time
 from zmqraft.replicated.leader.worker import _application_stack
+from zmqraft.testing.hangs import HangDetector
 
 def small(depth): small(depth - 1) if depth else time.sleep(1e-5)
 def large(depth, x=1, y=2, z=3): large(depth - 1) if depth else time.sleep(1e-5)
+async def nested(depth): await (nested(depth - 1) if depth else asyncio.sleep(0))
 
-def run():
-    started.set()
+async def run():
     while not done.is_set():
         small(30)
         large(30)
+        await nested(20)
 
-started = threading.Event()
 done = threading.Event()
-thread = threading.Thread(target=run, daemon=True)
+loop = asyncio.new_event_loop()
+thread = threading.Thread(target=loop.run_until_complete, args=[run()], daemon=True)
 thread.start()
-started.wait()
 # Each collection lets the other thread replace its frames.
 gc.callbacks.append(lambda *_: threading.current_thread() is thread or time.sleep(1e-4))
-gc.set_threshold(10)
-for _ in range(300):
-    assert _application_stack(thread)
+for number in range(1500):
+    gc.set_threshold(5 + number % 20)
+    eval(sys.argv[1])
     time.sleep(1e-5)
 gc.callbacks.clear()
 done.set()
@@ -39,20 +44,33 @@ thread.join()
 assert gc.isenabled()
 """
 
+FORK = """
+import gc, os
+from zmqraft._collector import paused_collector
 
-def test_garbage_collection_does_not_corrupt_stacks() -> None:
-    # A failure can crash the interpreter.
-    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
+with paused_collector():
+    if os.fork() == 0:
+        os._exit(0 if gc.isenabled() else 1)
+    assert os.wait()[1] == 0
+    assert not gc.isenabled()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("read", ["_application_stack(thread)", "HangDetector(lambda: [thread], loop).check()"])
+def test_garbage_collection_does_not_corrupt_stacks(read: str) -> None:
+    # The debug allocator turns a use of freed memory into a crash.
+    subprocess.run([sys.executable, "-c", READER, read], check=True, env=os.environ | {"PYTHONMALLOC": "debug"})
+
+
+def test_fork_during_a_pause_has_a_collector() -> None:
+    subprocess.run([sys.executable, "-c", FORK], check=True)
 
 
 def test_reading_a_stack_does_not_end_another_pause() -> None:
-    upgrade = object()
-    pause_collector(upgrade)
-    try:
+    with paused_collector():
         assert stack_of(threading.current_thread())
         assert not gc.isenabled()
-    finally:
-        resume_collector(upgrade)
     assert gc.isenabled()
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Final
 
-from zmqraft._collector import stack_of
+from zmqraft._collector import paused_collector, stack_of
 
 #: Seconds after which a call counts as stuck.
 HANG_TIMEOUT: Final = 3.0
@@ -63,7 +63,8 @@ class HangDetector:
 
     def _running_calls(self) -> dict[FrameType, tuple[str, list[FrameType]]]:
         """Return where each call runs and its stack, by its outermost frame."""
-        stacks = [("a task", [*_awaited_frames(task.get_coro())]) for task in asyncio.all_tasks(self._loop)]
+        with paused_collector():
+            stacks = [("a task", [*_awaited_frames(task.get_coro())]) for task in asyncio.all_tasks(self._loop)]
         # The threads come last, because only a thread has the whole stack of a task that blocks its event loop.
         stacks += [(f"the thread {thread.name!r}", stack_of(thread)) for thread in self._get_threads()]
         calls = {}
