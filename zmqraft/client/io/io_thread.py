@@ -400,9 +400,10 @@ class IoThread(Driver):
         self._closing = True
         self._wake()
         if self.can_wait():
-            # The wait has a limit, because the thread may need the lock of a future that interrupted code holds.
-            # At the end of the interpreter's exit, the thread no longer runs at all.
-            self._thread.join(timeout=0 if sys.is_finalizing() else HANDLER_WAIT_S)
+            # At the end of the interpreter's exit, the thread no longer runs, and Python 3.14 refuses to join it.
+            if not sys.is_finalizing():
+                # The wait has a limit, because the thread may need the lock of a future that interrupted code holds.
+                self._thread.join(HANDLER_WAIT_S)
             if self._thread.is_alive() and not sys.is_finalizing():
                 _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
             LOG_QUEUE.flush()
