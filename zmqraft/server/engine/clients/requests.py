@@ -751,6 +751,10 @@ class ClientRequests:
         raft = self._raft
         peers = [list(peer) for peer in raft.configuration.urls.items()]
         values: list[object] = [raft.is_leader, raft.known_leader_id, peers]
+        is_founding = raft.is_leader and self.identities.cluster_id != self.identities.bound_cluster_id
+        if is_founding and is_peer is False:
+            # A client that accepted a leader without a cluster id could not tell this cluster from a recreated one.
+            values = [False, None, peers]
         # zmq-raft omits `is_peer`. zmqraft clients send False and also get the cluster id. Peers get still more fields.
         if is_peer is not None:
             values.append(self.identities.bound_cluster_id)
