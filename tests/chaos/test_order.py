@@ -175,6 +175,7 @@ def test_updates_arrive_once_and_in_order(tmp_path: Path) -> None:
         faults = (cluster.transfer_leadership, cluster.pause_leader, cluster.kill_leader)
         round_count = math.ceil(UPDATE_COUNT / _ROUND_UPDATES_MAX)
         small_count = math.ceil(UPDATE_COUNT / (round_count * len(faults) * len(PRODUCERS)))
+        first_term = cluster.admin.request_log_info().term
         for _ in range(round_count):
             for fault in faults:
                 total_before = cluster.burst_total
@@ -185,10 +186,10 @@ def test_updates_arrive_once_and_in_order(tmp_path: Path) -> None:
             cluster.overload()
         totals = cluster.stop_producers()
         cluster.wait_settled()
-        term = cluster.admin.request_log_info().term
+        term_count = cluster.admin.request_log_info().term - first_term + 1
         cluster.stop()
         for peer_id in cluster.ids:
             check_numbers(cluster, peer_id, totals)
     assert sum(totals.values()) >= UPDATE_COUNT
-    print(f"{sum(totals.values()):,} updates in order, after {round_count} of each fault, and {term} terms")
+    print(f"{sum(totals.values()):,} updates in order, after {round_count} of each fault, and {term_count} terms")
     shutil.rmtree(tmp_path / "data")  # pytest would keep hundreds of megabytes.

@@ -234,7 +234,7 @@ def test_consumer_refuses_a_recreated_cluster(tmp_path: Path) -> None:
             with Process(*PYTHON, EXAMPLE / "consumer.py", "events.db") as consumer:
                 if is_recreated:
                     assert consumer.finish() == 1
-                    assert consumer.has_logged("another cluster"), consumer
+                    assert consumer.has_logged("HistoryLostError"), consumer
                 else:
                     consumer.readline()
 

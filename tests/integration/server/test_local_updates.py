@@ -252,7 +252,8 @@ def test_async_state_machine(tmp_path: Path) -> None:
                     await client.request_message(b"unknown", timeout=20)
             waiting = asyncio.ensure_future(peer.wait_closed())
             assert (peer.state, peer.leader_id, peer.error) == ("leader", "1", None)
-            assert (peer.term, peer.commit_index, peer.last_applied, peer.prune_index) == (1, 21, 21, 1)
+            assert (peer.commit_index, peer.last_applied, peer.prune_index) == (21, 21, 1)
+            assert peer.term == peer.peer.engine.log.last_term
             assert peer.peers == {"1": peer.url}
         await waiting
         assert "leader" in machine.roles

@@ -97,6 +97,25 @@ class TestBootstrap:
         assert [len(each - {None}) for each in ids] == [1, 1]
         assert ids[0] != ids[1]
 
+    @pytest.mark.parametrize("size", [1, 3])
+    def test_recreated_cluster_does_not_repeat_terms(self, size: int) -> None:
+        """Otherwise, a subscriber's stored index and term would match an entry that it has never read."""
+        old, new = (running(size, seed=seed)[0].leader() for seed in (1, 2))
+        assert set(old.terms()).isdisjoint(new.terms())
+
+    def test_clients_get_no_leader_without_a_cluster_id(self) -> None:
+        """A client learns the id only when it finds a leader, and needs the id to notice a replaced cluster."""
+        cluster = empty_cluster()
+        cluster.start()
+        cluster.run_until(lambda: cluster.leaders)
+        [leader] = cluster.leaders
+        is_peer = False
+        is_leader, leader_id, _, cluster_id, *_ = call(leader, Protocols.REQUEST_CONFIGURATION, is_peer)
+        assert (is_leader, leader_id, cluster_id) == (False, None, "")
+        cluster.run(1.0)
+        is_leader, leader_id, _, cluster_id, *_ = call(leader, Protocols.REQUEST_CONFIGURATION, is_peer)
+        assert (is_leader, leader_id, cluster_id) == (True, leader.id, leader.running.cluster_id)
+
     def test_override_omits_minority_once(self) -> None:
         cluster = empty_cluster()
         one, two, three = cluster.peers.values()

@@ -30,8 +30,9 @@ def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> N
     replace_disk(learner)
     cluster.crash(leader.id, *(peer.id for peer in others))
     alone = encode_json([[survivor.id, url_of(survivor.id)]])
-    entry = LogEntry(survivor.log.last_index + 1, 1000, EntryType.CONFIG, new_request_id(cluster.wall), alone)
-    survivor.put_log([entry], 1000)
+    term = survivor.log.last_term + 1000
+    entry = LogEntry(survivor.log.last_index + 1, term, EntryType.CONFIG, new_request_id(cluster.wall), alone)
+    survivor.put_log([entry], term)
     cluster.partition()
     survivor.start()
     for _ in range(3):

@@ -185,7 +185,7 @@ class Engine:
         self.malformed: Counter[bytes] = Counter()
 
         record = load_record(settings, log, persistence, self._nonces, is_exclusive=self.is_exclusive)
-        raft = open_raft(settings, log, persistence, last_applied, now, random, is_admitted=record.is_admitted)
+        raft = open_raft(settings, log, persistence, last_applied, now, random, record=record)
         self.raft = raft
         last_applied = max(last_applied, log.snapshot.index)
         identities = Identities(settings.id, persistence.cluster_id, run_id, is_exclusive=self.is_exclusive)

@@ -16,7 +16,9 @@ from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistor
 from zmqraft.core.log_terms import LogTerms
 from zmqraft.core.raft import Raft, Timing
 from zmqraft.errors import ConfigurationError, CorruptionError, RemoteProtocolError
+from zmqraft.server.engine.peers.admission import sole_founder_term
 from zmqraft.server.engine.peers.inbound import configurations_of
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.storage.state.raft_persistence import lost_term_error
 
 
@@ -28,7 +30,7 @@ def open_raft(
     now: float,
     random: Random,
     *,
-    is_admitted: bool,
+    record: AdmissionRecord,
 ) -> Raft:
     """Restore the core of a peer whose state machine has applied the entries up to ``last_applied``.
 
@@ -55,7 +57,7 @@ def open_raft(
             last_index=log.last_index,
             runs=log.term_runs(),
         ),
-        current_term=current_term,
+        current_term=current_term or sole_founder_term(settings.id, record),
         voted_for=voted_for,
         commit_index=max(last_applied, log.snapshot.index),
         now=now,
@@ -69,7 +71,7 @@ def open_raft(
         ),
         prevent_spiral_elections=settings.prevent_spiral_elections,
         is_configuration_known=_is_configuration_known(log),
-        is_admitted=is_admitted,
+        is_admitted=record.is_admitted,
     )
 
 

@@ -107,7 +107,7 @@ class Opened:
 
 def start(fs: FileSystem) -> Opened:
     with contextlib.closing(open_state(fs)) as state, contextlib.closing(open_log(fs)) as log:
-        raft = open_raft(SETTINGS, log, state, 0, 0.0, Random(1), is_admitted=True)
+        raft = open_raft(SETTINGS, log, state, 0, 0.0, Random(1), record=AdmissionRecord())
         history = recover_configurations(SETTINGS, log, state)
         stored = (state.current_term, state.voted_for)
         return Opened(read_all(log), history.current, history.current_index, *stored, raft.role)

@@ -21,6 +21,7 @@ from support.logs import batch_of, compact_to, read_all, request_id_at
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.protocol import EntryType, LogEntry
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.storage import FileLog, IndexFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, restore_or_drop_entries
@@ -121,7 +122,7 @@ def start(disk: SimulatedDisk) -> tuple[str, int]:
             state = stack.enter_context(contextlib.closing(open_state(disk, 1 << 20)))
             log, is_repaired = open_repaired(disk)
             stack.callback(log.close)
-            open_raft(SETTINGS, log, state, 0, 0.0, Random(1), is_admitted=True)
+            open_raft(SETTINGS, log, state, 0, 0.0, Random(1), record=AdmissionRecord())
         except (ConfigurationError, CorruptionError) as error:
             if RESYNC_REMEDY not in str(error):
                 raise

@@ -54,6 +54,8 @@ _LOG_INTERVAL = 30.0
 _OVERRIDE_TTL = 10.0
 #: How long a bootstrap waits for a spare that has not responded, in seconds.
 _SPARE_TIMEOUT = 2.0
+#: The term in which a new cluster begins is below this number.
+_INITIAL_TERM_LIMIT = 10**6
 
 
 class Grant(NamedTuple):
@@ -90,6 +92,24 @@ def load_record(
 def _cluster_id(founders: dict[str, str]) -> str:
     """Derive the id of a new cluster from the incarnations of its initial members, who usually get the same id."""
     return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
+
+
+def _initial_term(cluster_id: str, *, is_exclusive: bool) -> int:
+    """Return the term in which a new cluster begins, which is as random as its id.
+
+    If all clusters began in term 0, a cluster that was wiped and created again would repeat its indexes and terms. A
+    subscriber that resumes from a stored index and term would then skip the first entries without noticing.
+    """
+    if is_exclusive:
+        return 0  # Replicated objects would take the skipped terms for a recovery, and skip revisions.
+    return int(cluster_id, 16) % _INITIAL_TERM_LIMIT
+
+
+def sole_founder_term(peer_id: str, record: AdmissionRecord) -> int:
+    """Return the initial term of a cluster that this peer has founded alone, and so without a `Grant`, or else 0."""
+    if record.cluster_id != _cluster_id({peer_id: record.incarnation}):
+        return 0
+    return _initial_term(record.cluster_id, is_exclusive=record.is_exclusive)
 
 
 def _addresses(configuration: ClusterConfiguration) -> dict[str, str]:
@@ -270,6 +290,9 @@ class Admission:
         if any(report.round <= self._founders_round for report in reports.values()):
             return None
         term = max((report.term for report in reports.values()), default=0)
+        # zmq-raft peers do not wait for a bootstrap, so a higher term could depose a leader that they have elected.
+        if all(report.is_zmqraft for report in reports.values()):
+            term = max(term, _initial_term(_cluster_id(founders), is_exclusive=self._record.is_exclusive))
         return Grant(term, self._listed, founders)
 
     def override(self, now: float) -> str | None:
