@@ -18,6 +18,8 @@ INTEGER_MAX: Final = 2**53 - 1
 #: The maximum by which one request can raise a peer's term. Anyone with the secret can send requests, and could
 #: otherwise use up all terms at once. With this limit, that takes 2**43 requests.
 TERM_STEP_MAX: Final = 2**10
+#: A new cluster begins in a random term below this number.
+INITIAL_TERM_LIMIT: Final = 10**6
 #: The highest term that a peer accepts from a response. The terms above it are enough for 2**40 elections.
 TERM_JUMP_MAX: Final = 2**53 - 2**40
 #: The minimum number of terms that a recovery or restore skips, since the lost peers may have reached higher terms.

@@ -102,7 +102,7 @@ def test_context_manager_lifecycle(settings: Settings) -> None:
         wait_for(lambda: states, "an event")
         assert (peer.state, peer.leader_id, peer.url) == ("leader", "1", settings.peers[0].url)
     assert peer.state == "closed"
-    assert states == [("leader", 1)]
+    assert states == [("leader", peer.term)]
     assert closed == ["zmqraft 1"]
     assert peer.wait_closed(0.0)
     peer.close()
@@ -159,7 +159,7 @@ def test_applies_in_order_in_applier_thread(settings: Settings) -> None:
         assert machine.data == [b"%d" % number for number in range(300)]
         assert machine.threads == {"zmqraft 1 applier"}
     assert machine.closed == 1
-    assert machine.roles[-1] == ("leader", 1)
+    assert machine.roles[-1] == ("leader", peer.term)
 
 
 def test_acknowledges_update_after_apply(settings: Settings) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
+from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, url_of
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server import PeerAddress
@@ -102,6 +102,14 @@ class TestBootstrap:
         """Otherwise, a subscriber's stored index and term would match an entry that it has never read."""
         old, new = (running(size, seed=seed)[0].leader() for seed in (1, 2))
         assert set(old.terms()).isdisjoint(new.terms())
+
+    def test_follows_a_founder_with_a_much_higher_initial_term(self) -> None:
+        """Founders disagree on the initial term if a forced bootstrap races with the start of the skipped peer."""
+        cluster = VirtualCluster(3)
+        cluster.start("1")
+        cluster.inject("1", 1, append(999_999, 0, 0, 0))
+        cluster.run(0.0)
+        assert cluster.peers["1"].term == 999_999
 
     def test_clients_get_no_leader_without_a_cluster_id(self) -> None:
         """A client learns the id only when it finds a leader, and needs the id to notice a replaced cluster."""

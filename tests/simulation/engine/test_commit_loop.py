@@ -183,7 +183,7 @@ def test_persists_new_term_before_reply(is_same_leader: bool) -> None:
 def test_rejected_message_can_depose_leader() -> None:
     """The sender has a much higher term."""
     cluster, leader, follower, _ = steady_cluster()
-    term = leader.term + constants.TERM_STEP_MAX + 1
+    term = constants.INITIAL_TERM_LIMIT + 1
     cluster.inject(leader.id, 1, append(term, 0, 0, 0, leader=follower.id))
     cluster.run(0.0)
     assert (leader.role, leader.term, leader.persistence.current_term) == ("follower", term - 1, term - 1)

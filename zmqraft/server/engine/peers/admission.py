@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase
 from zmqraft.config.settings import Settings
+from zmqraft.constants import INITIAL_TERM_LIMIT
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
@@ -54,8 +55,6 @@ _LOG_INTERVAL = 30.0
 _OVERRIDE_TTL = 10.0
 #: How long a bootstrap waits for a spare that has not responded, in seconds.
 _SPARE_TIMEOUT = 2.0
-#: The term in which a new cluster begins is below this number.
-_INITIAL_TERM_LIMIT = 10**6
 
 
 class Grant(NamedTuple):
@@ -102,7 +101,7 @@ def _initial_term(cluster_id: str, *, is_exclusive: bool) -> int:
     """
     if is_exclusive:
         return 0  # Replicated objects would take the skipped terms for a recovery, and skip revisions.
-    return int(cluster_id, 16) % _INITIAL_TERM_LIMIT
+    return int(cluster_id, 16) % INITIAL_TERM_LIMIT
 
 
 def sole_founder_term(peer_id: str, record: AdmissionRecord) -> int:

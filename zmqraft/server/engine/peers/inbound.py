@@ -346,12 +346,12 @@ class InboundRpcs:
         The bound keeps a few malicious requests from using up the range of terms. If the cluster really is that far
         ahead, this peer learns the term from the responses to its pre-votes. See docs/protocol.md, "Term overflow".
         """
-        term_max = self._raft.current_term + constants.TERM_STEP_MAX
+        current_term = self._raft.current_term
+        # Any initial term is within reach, because the members of a new cluster may disagree on it.
+        term_max = max(current_term + constants.TERM_STEP_MAX, constants.INITIAL_TERM_LIMIT)
         if term > term_max:
             self._raft.step_higher_term(peer_id, term_max, now, from_leader=from_leader)
-            raise RemoteProtocolError(
-                f"term {term} is too far above the current term {term_max - constants.TERM_STEP_MAX}"
-            )
+            raise RemoteProtocolError(f"term {term} is too far above the current term {current_term}")
 
     @staticmethod
     def _check_terms(entries: EntryBatch, term: int, prev_index: int, prev_term: int) -> None:
