@@ -30,7 +30,10 @@ def ledger(tmp_path: Path) -> Path:
 
 
 def test_own_tests_pass(ledger: Path, tmp_path: Path) -> None:
-    assert "8 passed" in run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"})
+    # These tests start five clusters in turn, which takes more than one usual timeout on a busy machine.
+    timeout = 5 * WAIT_TIMEOUT_S
+    output = run_checked(*pytest_command(tmp_path), "-q", cwd=ledger, env={"ZMQRAFT_CONFIG": "x"}, timeout=timeout)
+    assert "8 passed" in output
 
 
 def test_types(ledger: Path) -> None:
