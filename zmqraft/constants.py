@@ -15,8 +15,8 @@ VERSION: Final = "0.2.0"
 
 #: The largest integer on the wire and on disk. JavaScript represents all integers up to this value exactly.
 INTEGER_MAX: Final = 2**53 - 1
-#: The maximum by which one request can raise a peer's term. Anyone with the secret can send requests, and could
-#: otherwise use up all terms at once. With this limit, that takes 2**43 requests.
+#: The maximum by which one request can raise a peer's term above `INITIAL_TERM_LIMIT`. Anyone with the secret can send
+#: requests, and could otherwise use up all terms at once. With this limit, that takes 2**43 requests.
 TERM_STEP_MAX: Final = 2**10
 #: A new cluster begins in a random term below this number.
 INITIAL_TERM_LIMIT: Final = 10**6

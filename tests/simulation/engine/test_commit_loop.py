@@ -187,6 +187,9 @@ def test_rejected_message_can_depose_leader() -> None:
     cluster.inject(leader.id, 1, append(term, 0, 0, 0, leader=follower.id))
     cluster.run(0.0)
     assert (leader.role, leader.term, leader.persistence.current_term) == ("follower", term - 1, term - 1)
+    cluster.inject(leader.id, 2, append(2 * term, 0, 0, 0, leader=follower.id))
+    cluster.run(0.0)
+    assert leader.term == term - 1 + constants.TERM_STEP_MAX
 
 
 def test_heartbeat_timers_realign() -> None:
