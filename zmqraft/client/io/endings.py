@@ -1,0 +1,95 @@
+"""What happens to pending updates at the end of a ``with`` block or of the process.
+
+Producers follow the same rules as the futures of clients and peers. See docs/log-clients.md, "Shutting down".
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+import sys
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, TypeAlias
+
+from zmqraft._logging import LOG_QUEUE
+
+#: The longest wait for pending updates after an exception has ended a block, in seconds.
+EXIT_WAIT_S: Final = 10.0
+
+Wait: TypeAlias = Callable[[float | None], Awaitable[BaseException | None]]
+
+
+class Writer(Protocol):
+    """An object whose pending updates end with the process."""
+
+    def on_exit(self) -> None:
+        """Warn of the updates that may be lost, without waiting."""
+
+
+_writers: Final[weakref.WeakValueDictionary[int, Writer]] = weakref.WeakValueDictionary()
+
+
+async def end_block(error: BaseException | None, wait: Wait) -> None:
+    """Wait for the updates of a ``with`` block, and raise if it would otherwise report a false success.
+
+    The caller must then close its writer in any case, and warn of the updates that may be lost.
+
+    Args:
+        error: The exception that has ended the block, if any.
+        wait: Waits for at most the given seconds, or by its own rules for None. It returns its error instead of
+            raising it, so that any exception is an interruption, such as ``sys.exit()`` in a signal handler.
+    """
+    await _end_block(error, wait, None if error is None else EXIT_WAIT_S)
+
+
+async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | None) -> None:
+    if error is not None and _is_interrupt(error):
+        return
+    try:
+        failure = await wait(limit_s)
+    except (Exception, SystemExit) as interruption:
+        # A second interruption ends the wait, but must not hide a loss.
+        if limit_s != 0:
+            await _end_block(interruption, wait, EXIT_WAIT_S if limit_s is None else 0)
+        raise
+    if failure is not None and _means_success(error):
+        raise failure
+
+
+def _is_interrupt(error: BaseException) -> bool:
+    """Return whether an exception asks to stop at once, like KeyboardInterrupt and a cancellation."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_interrupt, error.exceptions))
+    return not isinstance(error, (Exception, SystemExit, GeneratorExit))
+
+
+def _means_success(error: BaseException | None) -> bool:
+    return error is None or (isinstance(error, SystemExit) and error.code in (None, 0))
+
+
+def warn_at_exit(writer: Writer) -> None:
+    """Call `Writer.on_exit` when the process exits, if the writer still exists."""
+    _writers[id(writer)] = writer
+    _watch_worker_exit(os.getpid())
+
+
+@functools.cache
+def _watch_worker_exit(_process_id: int) -> None:
+    """Once per process, arrange for the warning in a forked worker of `multiprocessing`, which skips `atexit`."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None:
+        multiprocessing.util.Finalize(None, _on_worker_exit, exitpriority=0)
+
+
+def _on_worker_exit() -> None:
+    _on_exit()
+    LOG_QUEUE.flush()
+
+
+@atexit.register
+def _on_exit() -> None:
+    for reference in _writers.valuerefs():
+        if (writer := reference()) is not None:
+            writer.on_exit()
