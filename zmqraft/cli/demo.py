@@ -18,7 +18,7 @@ import sysconfig
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -27,7 +27,7 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from zmqraft.cli.output import describe_version, is_terminal, notice
-from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.protocol import LogEntry
@@ -49,8 +49,8 @@ _STEP_TIMEOUT_S = 60.0
 _REQUEST_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.05
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
-#: The maximum number of lines that are sent, but not yet committed.
-_IN_FLIGHT_MAX = 256
+#: The maximum number of lines between two flushes.
+_BATCH_SIZE_MAX = 256
 #: The number of characters from the end of a peer's log that an error message quotes.
 _LOG_TAIL_LENGTH = 500
 #: The number of threads that generate load for the dashboard.
@@ -130,12 +130,13 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals:
         received: list[LogEntry] = []
         with (
             ZmqRaftClient(urls, secret=secret) as client,
+            ZmqRaftProducer(urls, secret=secret, timeout=_STEP_TIMEOUT_S) as producer,
             ZmqRaftSubscriber(urls, secret=secret, last_index=0) as subscriber,
         ):
             thread = threading.Thread(target=_collect, args=(subscriber, received), name="zmqraft-demo", daemon=True)
             thread.start()
-            indexes, result = _append_with_failover(cluster, client, lines, reporter, signals)
-            last_index = indexes[-1]
+            indexes, result = _append_with_failover(cluster, client, producer, lines, reporter, signals)
+            last_index = indexes[len(lines)]
             for peer_id in _IDS:
                 cluster.wait_committed(peer_id, last_index)
 
@@ -162,11 +163,16 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals:
 
 
 def _append_with_failover(
-    cluster: _DemoCluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, signals: SignalGuard
-) -> tuple[list[int], dict[str, Any]]:
+    cluster: _DemoCluster,
+    client: ZmqRaftClient,
+    producer: ZmqRaftProducer,
+    lines: list[bytes],
+    reporter: Reporter,
+    signals: SignalGuard,
+) -> tuple[dict[int, int], dict[str, Any]]:
     """Append all lines, killing the leader after half of them and restarting it after three quarters.
 
-    Returns the index of each line, and a JSON-serializable summary.
+    Returns the index that each flush has returned, by line number, and a JSON-serializable summary.
     """
 
     def find_leader(excluded: str | None = None) -> str:
@@ -183,46 +189,51 @@ def _append_with_failover(
     # The killed peer is restarted once this many lines are committed.
     restart_at_line = max(total * 3 // 4, half + 1)
     reporter.message(f"{find_leader()} is the leader; replicating")
-    ids = {url: peer_id for peer_id, url in cluster.urls.items()}
     # The IDs of the killed leader and of its successor. Each is "" until it is known.
     killed = ""
     new_leader = ""
-    indexes: list[int] = []
+    is_restarted = False
+    indexes: dict[int, int] = {}
     commit_gap_max_s = 0.0
     start = time.monotonic()
     last_commit_at = start
     # For a short file, send fewer lines at once. Otherwise, all lines might commit before the leader is killed.
-    in_flight = max(min(_IN_FLIGHT_MAX, total // 8), 1)
-    with client.request_updates(lines, in_flight, timeout=_STEP_TIMEOUT_S) as committed:
-        for index in committed:
-            signals.check()
-            indexes.append(index)
-            reporter.progress(len(indexes), total)
-            previous_commit_at = last_commit_at
-            last_commit_at = time.monotonic()
-            # Use the client's cached leader, because a request would queue behind the pending updates.
-            leader_url = client.leader_url
-            leader = None if leader_url is None else ids.get(leader_url)
-            if len(indexes) == half:
-                killed = leader or find_leader()
-                cluster.kill(killed)
-                reporter.message(f"killed the leader, {killed}, with {half} lines committed")
-            is_awaiting_leader = len(indexes) > half and not new_leader
-            if is_awaiting_leader and leader is not None and leader != killed:
-                new_leader = leader
-                reporter.message(f"{new_leader} is the new leader")
-            if half < len(indexes) <= restart_at_line:
-                commit_gap_max_s = max(commit_gap_max_s, last_commit_at - previous_commit_at)
-            if len(indexes) == restart_at_line:
+    batch_size = max(min(_BATCH_SIZE_MAX, total // 8), 1)
+    committed = 0
+    while committed < total:
+        signals.check()
+        batch = lines[committed : committed + batch_size]
+        should_kill = committed >= half and not killed
+        if should_kill:
+            killed = find_leader()
+        for line in batch:
+            producer.send(line)
+        if should_kill:
+            # Before the flush, so that the failure hits updates that are in flight.
+            cluster.kill(killed)
+            reporter.message(f"killed the leader, {killed}, with {committed} lines committed")
+        index = producer.flush()
+        committed += len(batch)
+        indexes[committed] = index
+        previous_commit_at = last_commit_at
+        last_commit_at = time.monotonic()
+        if should_kill:
+            new_leader = find_leader(excluded=killed)
+            reporter.message(f"{new_leader} is the new leader")
+        reporter.progress(committed, total)
+        if killed and not is_restarted:
+            commit_gap_max_s = max(commit_gap_max_s, last_commit_at - previous_commit_at)
+            if committed >= restart_at_line:
                 reporter.message(f"longest gap between commits after the kill: {commit_gap_max_s:.3f} s")
                 cluster.launch(killed)
+                is_restarted = True
                 reporter.message(f"restarted {killed}")
     rate = total / (time.monotonic() - start)
     reporter.message(f"all {total} lines are committed: {rate:.0f} updates/s")
     cluster.wait_ready(killed)
     return indexes, {
         "firstLeader": killed,
-        "secondLeader": new_leader or find_leader(excluded=killed),
+        "secondLeader": new_leader,
         "updatesPerSecond": round(rate, 1),
         "longestCommitGapSeconds": round(commit_gap_max_s, 3),
     }
@@ -275,19 +286,19 @@ def _read_log(directory: Path) -> Iterator[LogEntry]:
             yield from batch
 
 
-def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes: Sequence[int]) -> str | None:
-    """Describe the first update in ``entries`` that does not match ``lines`` and ``indexes``, or return None."""
-    expected = list(zip(indexes, lines, strict=True))
-    written = [(entry.index, entry.data) for entry in entries if entry.is_state]
-    for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), start=1):
-        if actual != wanted:
-            wanted_index, wanted_line = wanted
-            actual_index, actual_line = actual
-            return (
-                f"line {number} should be {wanted_line!r} at {wanted_index}, but is {actual_line!r} at {actual_index}"
-            )
-    if len(written) != len(expected):
-        return f"{len(written)} lines instead of {len(expected)}"
+def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes: Mapping[int, int]) -> str | None:
+    """Describe the first update in ``entries`` that does not match ``lines`` and ``indexes``, or return None.
+
+    ``indexes`` has the log indexes of some lines, by line number.
+    """
+    written = [entry for entry in entries if entry.is_state]
+    for number, (entry, line) in enumerate(zip(written, lines, strict=False), start=1):
+        if entry.data != line:
+            return f"line {number} should be {line!r}, but is {entry.data!r}"
+        if number in indexes and entry.index != indexes[number]:
+            return f"line {number} should be at index {indexes[number]}, but is at {entry.index}"
+    if len(written) != len(lines):
+        return f"{len(written)} lines instead of {len(lines)}"
     return None
 
 

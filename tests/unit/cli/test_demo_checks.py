@@ -14,6 +14,8 @@ from zmqraft.protocol import EntryType, LogEntry
 
 LINES = [b"one\n", b"\n", b"\n", b"four"]
 INDEXES = [2, 3, 5, 6]
+#: The results of a flush after the third line and of one after the fourth.
+FLUSHED = {3: 5, 4: 6}
 
 
 def entries(data: Sequence[bytes] = LINES, indexes: Sequence[int] = INDEXES) -> list[LogEntry]:
@@ -28,14 +30,14 @@ def entries(data: Sequence[bytes] = LINES, indexes: Sequence[int] = INDEXES) -> 
         ([], "0 lines instead of 4"),
         (entries()[:-1], "3 lines instead of 4"),
         ([*entries(), entries()[-1]], "5 lines instead of 4"),
-        (entries([b"one\n", b"\n", b"four", b"\n"]), "line 3 should be b'\\n' at 5, but is b'four' at 5"),
-        (entries(indexes=[2, 3, 4, 6]), "line 3 should be b'\\n' at 5, but is b'\\n' at 4"),
-        (entries([b"one", *LINES[1:]]), "line 1 should be b'one\\n' at 2, but is b'one' at 2"),
+        (entries([b"one\n", b"\n", b"four", b"\n"]), "line 3 should be b'\\n', but is b'four'"),
+        (entries(indexes=[2, 3, 4, 6]), "line 3 should be at index 5, but is at 4"),
+        (entries([b"one", *LINES[1:]]), "line 1 should be b'one\\n', but is b'one'"),
     ],
     ids=["nothing", "one missing", "one twice", "order", "index", "bytes"],
 )
 def test_difference_reports_first_mismatch(written: list[LogEntry], reason: str) -> None:
-    assert first_mismatch(written, LINES, INDEXES) == reason
+    assert first_mismatch(written, LINES, FLUSHED) == reason
 
 
 def test_signal_interrupts_wait() -> None:
