@@ -2,9 +2,8 @@
 
 import sys
 
-from zmqraft import ZmqRaftClient
+from zmqraft import ZmqRaftProducer
 
-with ZmqRaftClient.from_config("cluster.yaml") as client:
+with ZmqRaftProducer.from_config("cluster.yaml") as producer:
     for line in sys.stdin.buffer:
-        if event := line.strip():  # an entry cannot be empty
-            client.submit_update(event)
+        producer.send(line)

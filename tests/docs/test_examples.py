@@ -44,8 +44,9 @@ def test_lock(tmp_path: Path) -> None:
 
 def test_log_import_resumes(tmp_path: Path) -> None:
     with LocalCluster(None, settings={"secret": "votes"}) as cluster:
-        client = cluster.client()
         ports = ports_of(cluster)
         for names, counts in ([b"Ada"] * 1500, {"Ada": 1500}), ([b"Bob", b"Ada"], {"Ada": 1501, "Bob": 1}):
-            list(client.request_updates(names))
+            with cluster.producer() as producer:
+                for name in names:
+                    producer.send(name)
             assert run("import_a_log.py", ports, tmp_path) == [str(counts)]

@@ -6,6 +6,7 @@ import ast
 import asyncio
 import re
 import shutil
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue, Peer
+from zmqraft.errors import ProducerError
 from zmqraft.testing import LocalCluster, MemoryPeer, check_state_machine
 
 
@@ -105,7 +107,7 @@ def test_constructors_with_keys() -> None:
 
 def test_word_counter_variants() -> None:
     program, validation, generator, _ = blocks("log-layer")
-    _, producer, _, messages = blocks("log-clients")
+    _, _, producer, _, messages = blocks("log-clients")
     names = run(program + validation + generator + messages)
 
     class Words(names["VersionedWords"]):
@@ -117,9 +119,34 @@ def test_word_counter_variants() -> None:
     assert isinstance(rejected, zmqraft.CommandError)
     with LocalCluster(Words, size=1) as cluster:
         client = cluster.client()
-        run(producer, client=client)
+        shutil.copy(cluster.config, "cluster.yaml")
+        run(producer)
         assert client.query(b"sugar") == b"1"
         assert client.request_message(b"version") == [b"2.1"]
+
+
+def test_continuing_after_a_producer_error() -> None:
+    (block,) = [block for block in blocks("log-clients") if "def deliver" in block]
+    # With this capacity, some updates are unconfirmed, and the others are never accepted.
+    deliver = run(block.replace("timeout=timeout", "timeout=timeout, in_flight_max=4"))["deliver"]
+    events = [b"%d" % number for number in range(10)]
+    outbox = deque((None, event) for event in events)
+    with LocalCluster(size=2) as cluster:
+        client = cluster.client()
+        index = client.request_update(b"first")
+        (follower_id,) = set(cluster.peers) - {cluster.leader().id}
+        cluster.crash(follower_id)
+
+        def has_failed_after_appending() -> bool:
+            with pytest.raises(ProducerError):
+                deliver(cluster.config, outbox, timeout=0.1)
+            return client.request_log_info().last_index > index
+
+        wait_for(has_failed_after_appending, "an uncommitted entry")
+        cluster.restart(follower_id)
+        deliver(cluster.config, outbox, timeout=WAIT_TIMEOUT_S)
+        assert not outbox
+        assert [entry.data for entry in client.request_entries(index) if entry.is_state] == events
 
 
 def test_deadlines() -> None:

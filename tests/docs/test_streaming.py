@@ -9,6 +9,7 @@ import shlex
 import shutil
 import signal
 import sqlite3
+import subprocess
 import time
 from collections import Counter
 from pathlib import Path
@@ -120,7 +121,7 @@ def check_events(consumer: str) -> Counter[str]:
     with connect(consumer) as database:
         for index, text in database.execute("SELECT log_index, CAST(data AS TEXT) FROM events ORDER BY rowid"):
             producer = text.partition(" ")[0]
-            assert text == event(producer, counts[producer])
+            assert text == event(producer, counts[producer]) + "\n"
             assert index > previous_index
             counts[producer] += 1
             previous_index = index
@@ -226,11 +227,20 @@ def test_commands_of_the_guide(tmp_path: Path) -> None:
         wait_for(lambda: stored_count("events.db") == 1000, "all events")
 
 
+def test_producer_passes_its_input_on_unchanged(tmp_path: Path) -> None:
+    lines = [b"  indented\n", b"\n", b"trailing \r\n", b"\xff\x00\n", b"no newline "]
+    with LocalCluster(size=1) as cluster:
+        shutil.copy(cluster.config, tmp_path / "cluster.yaml")
+        command = [*PYTHON, str(EXAMPLE / "producer.py")]
+        subprocess.run(command, input=b"".join(lines), cwd=tmp_path, check=True, timeout=WAIT_TIMEOUT_S)
+        assert [entry.data for entry in cluster.client().request_entries(0) if entry.is_state] == lines
+
+
 def test_consumer_refuses_a_recreated_cluster(tmp_path: Path) -> None:
     for is_recreated in (False, True):
         with contextlib.chdir(tmp_path), LocalCluster(size=1) as cluster:
             shutil.copy(cluster.config, "cluster.yaml")
-            cluster.client().request_update(None, b"event")
+            cluster.client().request_update(b"event")
             with Process(*PYTHON, EXAMPLE / "consumer.py", "events.db") as consumer:
                 if is_recreated:
                     assert consumer.finish() == 1
@@ -244,10 +254,10 @@ def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
     exec(blocks("python")[2], names)
     with LocalCluster(size=1, settings={"data": {"compact": {"keepBytes": 0, "discard": True}}}) as cluster:
         client = cluster.client()
-        client.request_update(None, b"discarded")
+        client.request_update(b"discarded")
         cluster.wait_applied()
         index = cluster.leader().compact(force=True)
-        client.request_update(None, b"kept")
+        client.request_update(b"kept")
         with contextlib.closing(names["entries_with_gaps"](cluster.config, 0, None)) as entries:
             assert next(entries).data == b"kept"
     assert capsys.readouterr().out == f"skipping to index {index}\n"
