@@ -15,7 +15,7 @@ import contextlib
 import json
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -39,9 +39,9 @@ _CLIENTS = 3
 #: The mean pause between two operations, for log clients and for store clients.
 _LOG_PAUSE_S = 0.008
 _STORE_PAUSE_S = 0.015
-#: The mean pause, and the range of updates per stream, while the throttle file exists.
+#: The mean pause, and the range of updates per burst, while the throttle file exists.
 _THROTTLED_PAUSE_S = 0.2
-_THROTTLED_STREAM = (1, 5)
+_THROTTLED_BURST = (1, 5)
 #: The maximum number of attempts per operation.
 _ATTEMPTS_MAX = 5
 #: The range of operations per connection.
@@ -51,8 +51,8 @@ _BACKOFF_S = 0.2
 #: After this time, all clients use new keys. That keeps the history of each key short enough to check.
 _EPOCH_S = 4.0
 _KEYS = 3
-#: The range of updates per stream. One in three log clients writes streams.
-_STREAM = (10, 100)
+#: The range of updates per burst. One in three log clients writes bursts.
+_BURST = (10, 100)
 #: The share of the queries that run on a random peer's own copy, and their timeout.
 _PEER_QUERY_SHARE = 0.2
 _PEER_QUERY_TIMEOUT_S = 0.2
@@ -153,7 +153,7 @@ class Clients:
 
     async def run(self) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
-        runs = [self._run_store] * 3 if self._is_store else [self._run_call, self._run_log, self._run_stream]
+        runs = [self._run_store] * 3 if self._is_store else [self._run_call, self._run_log, self._run_burst]
         tasks = [asyncio.ensure_future(self._run_client(*pair)) for pair in zip(runs, self._clients, strict=True)]
         try:
             await asyncio.gather(*tasks)
@@ -220,23 +220,18 @@ class Clients:
         call = partial(connection.request_update, operation.request_id, client.data(operation))
         client.finish(operation, await self._try(client, call))
 
-    async def _run_stream(self, client: Client, connection: Any) -> None:
-        started: list[Operation] = []
+    async def _run_burst(self, client: Client, connection: Any) -> None:
+        async def update() -> bool:
+            operation = client.update()
+            index = _UNKNOWN
+            with contextlib.suppress(RequestTimeoutError, RequestExpiredError, DiskFullError):
+                future = await connection.submit_update(client.data(operation), request_id=operation.request_id)
+                index = await future
+            client.finish(operation, index)
+            return index is not _UNKNOWN
 
-        def updates() -> Iterator[tuple[bytes, bytes]]:
-            for _ in range(client.random.randint(*(_THROTTLED_STREAM if self._is_throttled() else _STREAM))):
-                operation = client.update()
-                started.append(operation)
-                yield operation.request_id, client.data(operation)
-
-        done = 0
-        with contextlib.suppress(RequestTimeoutError, RequestExpiredError, DiskFullError):
-            async with connection.request_updates(updates(), 16) as indexes:
-                async for index in indexes:
-                    client.finish(started[done], index)
-                    done += 1
-        for operation in started[done:]:
-            client.finish(operation, _UNKNOWN)
+        count = client.random.randint(*(_THROTTLED_BURST if self._is_throttled() else _BURST))
+        done = sum(await asyncio.gather(*(update() for _ in range(count))))
         # Without this pause, there would be too many updates to check.
         await asyncio.sleep(_BACKOFF_S + done * 0.005)
 

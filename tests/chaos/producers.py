@@ -1,9 +1,9 @@
-"""The producers and the state machine of test_order.py.
+"""The producers and the state machines of test_order.py and test_producers.py.
 
     python -m chaos.producers NUMBER KEY_FILE URL...
 
 For each input line ``SMALL LARGE``, a producer writes a burst of that many small and large updates at full speed.
-At the end of the input, it prints its total. Most write slowly between bursts, so that every fault meets updates.
+At the end of the input, it prints its total. It writes slowly between bursts, so that every fault meets updates.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from concurrent.futures import Future
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import zmqraft.asyncio
 from support.process_cluster import SECRET
 from zmqraft.api import StateMachineBase
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.protocol import LogEntry
 
 #: The start of an update: the number of its producer, its own number, and whether it belongs to a burst.
@@ -55,6 +56,21 @@ class BurstCounter(StateMachineBase):
         return b"%d" % self._count
 
 
+class DiskFiller(BurstCounter):
+    """Makes its peer's disk report no free space while the file "full" exists beside ``$STALL_FILE``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._real_statvfs = os.statvfs
+        mock.patch.object(os, "statvfs", self._statvfs).start()
+
+    def _statvfs(self, path: str) -> Any:
+        status = self._real_statvfs(path)
+        if not self._stall_file.with_name("full").exists():
+            return status
+        return mock.Mock(f_bavail=0, f_frsize=status.f_frsize, f_blocks=status.f_blocks, f_files=0)
+
+
 class Updates:
     """The numbered updates that the input asks for."""
 
@@ -67,9 +83,9 @@ class Updates:
     def __iter__(self) -> Iterator[bytes]:
         return itertools.chain.from_iterable(iter(self._next_updates, []))
 
-    async def lists(self, idle_interval_s: float | None) -> AsyncIterator[list[bytes]]:
+    async def lists(self) -> AsyncIterator[list[bytes]]:
         """Yield each burst, and each update between the bursts, without blocking the event loop."""
-        while updates := await asyncio.to_thread(self._next_updates, idle_interval_s):
+        while updates := await asyncio.to_thread(self._next_updates):
             yield updates
 
     def _read_input(self) -> None:
@@ -77,9 +93,9 @@ class Updates:
             self._lines.put(line)
         self._lines.put("0 0")
 
-    def _next_updates(self, idle_interval_s: float | None = _IDLE_INTERVAL_S) -> list[bytes]:
+    def _next_updates(self) -> list[bytes]:
         try:
-            small_count, large_count = map(int, self._lines.get(timeout=idle_interval_s).split())
+            small_count, large_count = map(int, self._lines.get(timeout=_IDLE_INTERVAL_S).split())
         except queue.Empty:
             return [self._new_update(HEADER.size, is_in_burst=False)]
         sizes = [HEADER.size] * small_count + [LARGE_SIZE] * large_count
@@ -103,16 +119,16 @@ def submit(updates: Updates, urls: list[str], **options: Any) -> None:
             future.result()
 
 
-def stream(updates: Updates, urls: list[str], **options: Any) -> None:
-    with ZmqRaftClient(urls, **options) as client:
-        indexes = [*client.request_updates(updates, _PENDING_MAX)]
-    assert len(indexes) == updates.count
+def produce(updates: Updates, urls: list[str], **options: Any) -> None:
+    with ZmqRaftProducer(urls, **options) as producer:
+        for data in updates:
+            producer.send(data)
 
 
 async def call_in_tasks(updates: Updates, urls: list[str], **options: Any) -> None:
     pending: deque[asyncio.Task[Any]] = deque()
     async with zmqraft.asyncio.ZmqRaftClient(urls, **options) as client:
-        async for payloads in updates.lists(_IDLE_INTERVAL_S):
+        async for payloads in updates.lists():
             for data in payloads:
                 pending.append(asyncio.create_task(client.apply(data)))
                 if len(pending) > _PENDING_MAX:
@@ -120,15 +136,14 @@ async def call_in_tasks(updates: Updates, urls: list[str], **options: Any) -> No
         await asyncio.gather(*pending)
 
 
-async def stream_async(updates: Updates, urls: list[str], **options: Any) -> None:
-    async with zmqraft.asyncio.ZmqRaftClient(urls, **options) as client:
-        # An idle update could wait behind a stalled state machine, and so hold back the burst that follows it.
-        async for payloads in updates.lists(idle_interval_s=None):
-            indexes = [index async for index in client.request_updates(payloads, _PENDING_MAX)]
-            assert len(indexes) == len(payloads)
+async def produce_async(updates: Updates, urls: list[str], **options: Any) -> None:
+    async with zmqraft.asyncio.ZmqRaftProducer(urls, **options) as producer:
+        async for payloads in updates.lists():
+            for data in payloads:
+                await producer.send(data)
 
 
-PRODUCERS = (submit, stream, call_in_tasks, stream_async)
+PRODUCERS = (submit, produce, call_in_tasks, produce_async)
 
 
 def main(number: str, key_file: str, *urls: str) -> None:

@@ -11,6 +11,7 @@ import os
 import shutil
 import signal
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -103,15 +104,17 @@ class ProducerCluster(ProcessCluster):
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    def kill_leader(self) -> None:
+    def kill_leader(self, meanwhile: Callable[[], None] = lambda: None) -> None:
         leader_id = self.leader_id()
         self.kill(leader_id)
+        meanwhile()
         wait_for(lambda: self.leader_id() != leader_id, "a successor of the killed leader")
         self.start(leader_id)
 
-    def pause_leader(self) -> None:
+    def pause_leader(self, meanwhile: Callable[[], None] = lambda: None) -> None:
         leader_id = self.leader_id()
         self.running[leader_id].send_signal(signal.SIGSTOP)
+        meanwhile()
         wait_for(lambda: self.leader_id() != leader_id, "a successor of the paused leader")
         self.running[leader_id].send_signal(signal.SIGCONT)
 
