@@ -122,13 +122,13 @@ def test_update_does_not_overtake_a_lost_one(is_local: bool) -> None:
 
 
 @pytest.mark.parametrize("in_flight", [4, 16, 1024])
-def test_stream_commits_nothing_after_a_refused_update(in_flight: int) -> None:
+def test_producer_commits_nothing_after_a_refused_update(in_flight: int) -> None:
     cluster = CallCluster(inline=True)
-    operations = cluster.client.stream(16, in_flight=in_flight, expired_position=5)
+    operations = cluster.client.produce(16, in_flight=in_flight, expired_position=5)
     cluster.finish(*operations[:5])
     cluster.finish(cluster.client.apply())
     cluster.client.check_order()
-    assert cluster.client.counts["refused streams"] == 1
+    assert cluster.client.counts["refused producers"] == 1
 
 
 @both_threads

@@ -33,14 +33,14 @@ from zmqraft.storage import MemorySnapshot
 ROOT = Path(__file__).parent.parent.parent
 #: What must happen to the calls of `CallingClient` for its checks to mean something.
 CALL_EVENTS = (
+    "abandoned producers",
     "follower queries",
     "forgotten results",
     "local results",
+    "produced updates",
     "queries",
-    "refused streams",
+    "refused producers",
     "results",
-    "streamed updates",
-    "timed out streams",
 )
 #: What must happen in the applications for their checks to mean something.
 OBJECT_EVENTS = (
