@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from bench.harness.options import docs_option, rounds_option, scenario, seconds_
 from bench.harness.report import DOCS, markdown_table, replace_table, spread
 from bench.systems.baseline import Baseline
 from bench.systems.zmqraft import ZmqRaft
-from zmqraft.asyncio import ZmqRaftClient
+from zmqraft.asyncio import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.protocol import EntryBatch
 
 DATA = bytes(128)
@@ -26,13 +26,25 @@ BASELINE_LOAD = Load(1024, len(DATA))
 CONCURRENCY = 1000
 
 
-def _stream(cluster: ZmqRaft, deadline: float, in_flight: int) -> int:
-    def updates() -> Iterator[bytes]:
+def _blocking_producer(cluster: ZmqRaft, deadline: float) -> int:
+    count = 0
+    with cluster.producer() as producer:
         while time.perf_counter() < deadline:
-            yield DATA
+            producer.send(DATA)
+            count += 1
+    return count
 
-    with cluster.blocking_client() as client:
-        return sum(1 for _ in client.request_updates(updates(), in_flight))
+
+def _asyncio_producer(cluster: ZmqRaft, deadline: float) -> int:
+    async def run() -> int:
+        count = 0
+        async with ZmqRaftProducer(cluster.urls, secret=cluster.secret, timeout=60.0) as producer:
+            while time.perf_counter() < deadline:
+                await producer.send(DATA)
+                count += 1
+        return count
+
+    return asyncio.run(run())
 
 
 def _futures(cluster: ZmqRaft, deadline: float) -> int:
@@ -70,9 +82,9 @@ def _read_log(cluster: ZmqRaft, deadline: float) -> int:
 
 #: Each runs until a deadline, and returns the number of completed operations.
 WORKLOADS: dict[str, Callable[[ZmqRaft, float], int]] = {
-    "request_updates, 1024 in flight": partial(_stream, in_flight=1024),
-    "request_updates, 8192 in flight": partial(_stream, in_flight=8192),
-    "submit_update, 1000 futures": _futures,
+    "ZmqRaftProducer, blocking": _blocking_producer,
+    "ZmqRaftProducer, asyncio": _asyncio_producer,
+    "submit_update, blocking, 1000 futures": _futures,
     "request_update, 1000 coroutines": _coroutines,
     "read_index, 1000 coroutines": partial(_coroutines, reads=True),
     "request_entries": _read_log,

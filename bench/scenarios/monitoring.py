@@ -16,7 +16,6 @@ from bench.harness.processes import Process, Worker, cpu_usage
 from bench.harness.report import spread
 from bench.systems.zmqraft import ZmqRaft
 from support.command import free_ports
-from zmqraft.client import ZmqRaftClient
 
 
 class Monitored(ZmqRaft):
@@ -47,15 +46,15 @@ def _scrape(connection: Connection, urls: Sequence[str]) -> None:
             time.sleep(1)
 
 
-def _updates_per_s(client: ZmqRaftClient, in_flight: int, seconds: float) -> float:
-    started, count = time.perf_counter(), 0
-    while time.perf_counter() < started + seconds:
-        if in_flight == 1:
-            client.request_update(None, bytes(128))
-            count += 1
-        else:
-            count += sum(1 for _ in client.request_updates([bytes(128)] * 20 * in_flight, in_flight=in_flight))
-    return count / (time.perf_counter() - started)
+def _updates_per_s(cluster: ZmqRaft, in_flight: int, seconds: float) -> float:
+    with cluster.producer(in_flight) as producer:
+        producer.send(b"warm-up")
+        first_index = producer.flush()
+        started = time.perf_counter()
+        while time.perf_counter() < started + seconds:
+            producer.send(bytes(128))
+        count = producer.flush() - first_index
+        return count / (time.perf_counter() - started)
 
 
 @scenario
@@ -68,12 +67,7 @@ def monitoring(directory: Path, rounds: int, seconds: float) -> None:
     additional CPU usage of an idle cluster, which barely depends on the load of the machine, and then the throughput
     relative to an unmonitored cluster.
     """
-    with (
-        ZmqRaft().running(directory) as plain,
-        Monitored().running(directory) as monitored,
-        plain.blocking_client() as plain_client,
-        monitored.blocking_client() as monitored_client,
-    ):
+    with ZmqRaft().running(directory) as plain, Monitored().running(directory) as monitored:
         overheads = []
         for _ in range(rounds):
             idle = cpu_usage(monitored.servers, seconds)
@@ -85,8 +79,8 @@ def monitoring(directory: Path, rounds: int, seconds: float) -> None:
         for in_flight in (1, 1024):
             ratios = []
             for _ in range(rounds):
-                before = _updates_per_s(plain_client, in_flight, seconds / 2)
+                before = _updates_per_s(plain, in_flight, seconds / 2)
                 with monitored.scraped():
-                    rate = _updates_per_s(monitored_client, in_flight, seconds)
-                ratios.append(rate / mean((before, _updates_per_s(plain_client, in_flight, seconds / 2))))
+                    rate = _updates_per_s(monitored, in_flight, seconds)
+                ratios.append(rate / mean((before, _updates_per_s(plain, in_flight, seconds / 2))))
             print(f"relative throughput with {in_flight} in flight: {spread(ratios, 3)}", flush=True)

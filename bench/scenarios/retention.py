@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from itertools import repeat
 from pathlib import Path
 
 import click
@@ -16,7 +15,7 @@ from bench.systems.machines import Dictionary
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.process import disk_usage_mib
 from zmqraft.api import StateMachineBase
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftProducer
 from zmqraft.config.settings import PeerAddress
 from zmqraft.protocol import LogEntry
 from zmqraft.server import CompactSettings, DataSettings, Settings, build_peer
@@ -60,10 +59,12 @@ _MACHINES: dict[str, Callable[[Settings], StateMachineBase]] = {
 def _write(settings: Settings, mib: int) -> float:
     """Write at a steady rate, and return the peak disk space in MiB."""
     peak_mib = 0.0
-    with ZmqRaftClient([settings.url], timeout=WAIT_TIMEOUT_S) as client:
+    with ZmqRaftProducer([settings.url], timeout=WAIT_TIMEOUT_S) as producer:
         for _ in range(mib):
             next_at = time.monotonic() + 1 / _MIB_PER_SECOND
-            list(client.request_updates(repeat(_UPDATE, _MIB // len(_UPDATE)), in_flight=1024))
+            for _ in range(_MIB // len(_UPDATE)):
+                producer.send(_UPDATE)
+            producer.flush()
             peak_mib = max(peak_mib, disk_usage_mib(settings.data.directory))
             time.sleep(max(next_at - time.monotonic(), 0))
     return peak_mib

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from itertools import repeat
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -92,10 +91,18 @@ class BackgroundLoad(threading.Thread):
         self.join()
 
     def run(self) -> None:
-        updates = iter(lambda: None if self._stopping else _UPDATE, None)
-        with self._cluster.blocking_client() as client:
-            for _ in client.request_updates(updates, in_flight=64):
+        with self._cluster.producer(in_flight_max=64) as producer:
+            while not self._stopping:
+                producer.send(_UPDATE)
                 self.count += 1
+
+
+def _append(cluster: Embedded, count: int) -> int:
+    """Commit ``count`` updates, and return the index of the last one."""
+    with cluster.producer() as producer:
+        for _ in range(count):
+            producer.send(_UPDATE)
+        return producer.flush()
 
 
 @scenario
@@ -114,11 +121,11 @@ def catch_up(directory: Path, mib: int, entries: int, seconds: float) -> None:
         lagging = cluster.servers[index]
         lagging.kill()
         # Enough entries that compaction removes a whole index file, so the lagging peer needs the snapshot.
-        *_, compacted = client.request_updates(repeat(_UPDATE, 2 * INDEX_FILE_CAPACITY), in_flight=1024)
+        compacted = _append(cluster, 2 * INDEX_FILE_CAPACITY)
         for server in cluster.servers:
             if server is not lagging:
                 server.request("compact")
-        *_, last = client.request_updates(repeat(_UPDATE, entries), in_flight=1024)
+        last = _append(cluster, entries)
         with BackgroundLoad(cluster) as load:
             time.sleep(seconds)
             rate_before = load.count / seconds

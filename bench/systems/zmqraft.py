@@ -25,7 +25,7 @@ from support.tcp_proxy import Links
 from zmqraft import Client, KeyValue, Peer, __version__
 from zmqraft import asyncio as aio
 from zmqraft._accel import EXTENSIONS
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftProducer
 from zmqraft.server import DataSettings, PeerAddress, Settings
 
 #: Election timeouts that keep the leader in place on a busy machine.
@@ -70,6 +70,9 @@ class ZmqRaft(ZmqCluster):
 
     def blocking_client(self) -> ZmqRaftClient:
         return ZmqRaftClient(self.urls, secret=self.secret, timeout=60.0)
+
+    def producer(self, in_flight_max: int = ClientOptions().in_flight_max) -> ZmqRaftProducer:
+        return ZmqRaftProducer(self.urls, secret=self.secret, timeout=60.0, in_flight_max=in_flight_max)
 
 
 class EncryptedZmqRaft(ZmqRaft):
