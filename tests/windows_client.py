@@ -25,9 +25,9 @@ from zoneinfo import ZoneInfo
 import zmq
 
 import zmqraft.asyncio
-from zmqraft import Client, ConfigurationError, KeyValue, Peer, RequestTimeoutError
+from zmqraft import Client, ConfigurationError, KeyValue, Peer, ProducerError, RequestTimeoutError
 from zmqraft.cli import main
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.store.codec import Codec
 
@@ -63,6 +63,22 @@ class WithoutPeer(TestCase):
             log.read_index(timeout=0.2)
         with Client(NOBODY, secret="s", timeout=0.2) as client, self.assertRaises(RequestTimeoutError):
             client.query(KeyValue.get, "key")
+
+    def test_producers_report_unconfirmed_updates(self) -> None:
+        def produce() -> None:
+            producer = ZmqRaftProducer(NOBODY, secret="s")
+            producer.send(b"data")
+            producer.close(timeout=0.2)
+
+        async def produce_in_loop() -> None:
+            producer = zmqraft.asyncio.ZmqRaftProducer(NOBODY, secret="s")
+            await producer.send(b"data")
+            await producer.close(timeout=0.2)
+
+        for run in (produce, lambda: run_in_selector_loop(produce_in_loop())):
+            with self.assertRaises(ProducerError) as caught:
+                run()
+            self.assertEqual(list(caught.exception.unconfirmed), [(None, b"data")])
 
     def test_asyncio_client_times_out(self) -> None:
         async def query() -> None:

@@ -11,6 +11,7 @@ from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient, NodeSubscriber
 from support.process_cluster import SECRET
+from support.writers import commit_all, commit_with_ids
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
 from zmqraft.constants import DISCARD_MARKER
 from zmqraft.protocol import LogEntry, new_request_id
@@ -42,8 +43,8 @@ def subscriber_of(kind: str, cluster: MixedCluster, last_index: int = 0) -> Node
 def update(client: ZmqRaftClient, count: int, text: str) -> dict[bytes, int]:
     """Send updates, and return their indexes by request id."""
     ids = [new_request_id() for _ in range(count)]
-    updates = ((request_id, f"{text} {number}".encode()) for number, request_id in enumerate(ids))
-    return dict(zip(ids, client.request_updates(updates, 32), strict=True))
+    updates = [(request_id, f"{text} {number}".encode()) for number, request_id in enumerate(ids)]
+    return dict(zip(ids, commit_with_ids(client, updates, 32), strict=True))
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
@@ -95,7 +96,7 @@ def test_large_entries_and_long_gap(tmp_path: Path, peers: str, kind: str) -> No
         client = cluster.client()
         early = cluster.enter_context(subscriber_of(kind, cluster))
         for size in (10, 100_000, 500):
-            list(client.request_updates((bytes([size % 256]) * size for _ in range(100)), 64))
+            commit_all(client, (bytes([size % 256]) * size for _ in range(100)), 64)
         last = client.request_update(None, b"the last")
         log = list(client.request_entries(0))
         assert early.wait_index(last) == log

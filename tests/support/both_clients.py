@@ -24,7 +24,7 @@ from support.command import WAIT_TIMEOUT_S
 from support.process import open_descriptors
 
 #: Synchronous methods that return a stream or another client.
-_STREAMS = {"options", "request_entries", "request_updates"}
+_STREAMS = {"options", "request_entries"}
 #: Other methods that are synchronous in asyncio too.
 _SYNCHRONOUS = {"add_urls", "off", "on", "once", "set_urls"}
 _END = object()

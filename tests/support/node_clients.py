@@ -90,7 +90,7 @@ class NodeClient(NodeProcess):
         id = self.call("newId") if request_id is None else request_id.hex()
         return int(self.call("configUpdate", id=id, peers=list(peers), timeout=_TIMEOUT_MS))
 
-    def request_updates(self, updates: Sequence[tuple[bytes, bytes]], in_flight: int) -> list[int]:
+    def commit_updates(self, updates: Sequence[tuple[bytes, bytes]], in_flight: int) -> list[int]:
         pairs = [[request_id.hex(), _text(data)] for request_id, data in updates]
         indexes = self.call("updates", updates=pairs, inFlight=in_flight, timeout=_TIMEOUT_MS)
         return [int(index) for index in indexes]

@@ -17,10 +17,11 @@ from zmqraft.client import (
     ZmqRaftClient,
     ZmqRaftPeerClient,
     ZmqRaftPeerSub,
+    ZmqRaftProducer,
     ZmqRaftSubscriber,
 )
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import NotLeaderError
+from zmqraft.errors import NotLeaderError, ProducerError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server import BroadcastStateMachine, DataSettings, FileLog, PeerAddress, Settings, ZmqRaft, build_peer
 from zmqraft.storage import MemoryPersistence
@@ -74,11 +75,19 @@ def update(client: ZmqRaftClient | ZmqRaftPeerClient) -> None:
     assert_type(client.submit_update(b"data"), Future[int])
     assert_type(client.request_config(), ClusterInfo)
     assert_type(client.request_log_info(), LogInfo)
-    for index in client.request_updates(iter([b"data"])):
-        assert_type(index, int)
     with client.request_entries(previous_index=0, count=10) as entries:
         for entry in entries:
             assert_type(entry, LogEntry)
+
+
+def produce() -> None:
+    try:
+        with ZmqRaftProducer.from_config("cluster.yaml") as producer:
+            assert_type(producer, ZmqRaftProducer)
+            producer.send(b"data", request_id=new_request_id(), timeout=1.0)
+            assert_type(producer.flush(), int)
+    except ProducerError as error:
+        assert_type(error.unconfirmed[0], tuple[bytes | None, bytes])
 
 
 def read() -> Iterator[bytes]:
@@ -128,11 +137,12 @@ async def in_asyncio(settings: Settings) -> None:
         assert_type(await (await client.submit_update(b"data")), int)
         assert_type(await client.read_index(), int)
         assert_type(await client.request_log_info(), LogInfo)
-        async for index in client.request_updates([b"data"]):
-            assert_type(index, int)
         async with client.request_entries(linearizable=True) as entries:
             async for entry in entries:
                 assert_type(entry, LogEntry)
+    async with zmqraft.asyncio.ZmqRaftProducer("127.0.0.1") as producer:
+        await producer.send(b"data")
+        assert_type(await producer.flush(), int)
     async with zmqraft.asyncio.ZmqRaftSubscriber("127.0.0.1") as subscriber:
         async for entry in subscriber:
             assert_type(entry, LogEntry)

@@ -6,7 +6,7 @@ They retry each update with the same request id until it is acknowledged, so it 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from support.command import WAIT_TIMEOUT_S
@@ -43,8 +43,27 @@ class Writers:
         wait_all(self.start(count))
 
     def _write(self, client: ZmqRaftClient | NodeClient, updates: list[tuple[bytes, bytes]]) -> None:
-        indexes = list(client.request_updates(updates, _IN_FLIGHT))
+        indexes = commit_with_ids(client, updates, _IN_FLIGHT)
         self.acknowledged.update(dict(zip(dict(updates), indexes, strict=True)))
+
+
+def commit_with_ids(
+    client: ZmqRaftClient | NodeClient, updates: Sequence[tuple[bytes, bytes]], in_flight: int
+) -> list[int]:
+    """Commit pairs of a request id and data, at most ``in_flight`` at a time. Return their indexes."""
+    if isinstance(client, NodeClient):
+        return client.commit_updates(updates, in_flight)
+    futures: list[Future[int]] = []
+    for request_id, data in updates:
+        if len(futures) >= in_flight:
+            futures[-in_flight].result()
+        futures.append(client.submit_update(data, request_id=request_id))
+    return [future.result() for future in futures]
+
+
+def commit_all(client: ZmqRaftClient, updates: Iterable[bytes], in_flight: int = 1024) -> list[int]:
+    """Commit updates with new request ids, and return their indexes."""
+    return commit_with_ids(client, [(new_request_id(), data) for data in updates], in_flight)
 
 
 def wait_all(futures: Iterable[Future[None]]) -> None:

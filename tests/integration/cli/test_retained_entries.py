@@ -18,6 +18,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
 from support.local_cluster import SECRET, SteadyCluster, steady, transfer_leadership, wait_for
 from support.sqlite_stores import SqliteLogWithSnapshots, open_log
+from support.writers import commit_all
 from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft
 from zmqraft.api import LogStore, SnapshotBase
 from zmqraft.config.loading import load_settings
@@ -91,7 +92,7 @@ class Retaining(SteadyCluster):
     def write(self, count: int) -> None:
         numbers = range(self._event_count, self._event_count + count)
         self._event_count += count
-        list(self.client().request_updates(map(event, numbers)))
+        commit_all(self.client(), map(event, numbers))
         self.wait_applied()
 
     def compact(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import Coroutine
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +15,7 @@ import pytest
 
 from support.both_clients import Clients, until
 from support.fake_peers import SECRET, FakePeers, Frames
-from zmqraft.asyncio import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.asyncio import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.asyncio.loop_driver import LoopSignal
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue, _BlockedUpdate
 from zmqraft.errors import ClosedError
@@ -86,83 +86,20 @@ class TestUpdates:
         run(scenario())
 
 
-class TestUpdateStreams:
-    def test_yields_indexes_while_async_source_waits(self, scripted: FakePeers) -> None:
+class TestProducer:
+    def test_cancelled_capacity_wait_takes_nothing(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            resume = asyncio.Event()
-
-            async def source() -> AsyncIterator[bytes]:
-                yield b"first"
-                yield b"second"
-                await resume.wait()
-                yield b"third"
-
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
-                indexes = client.request_updates(source())
-                assert [await indexes.__anext__(), await indexes.__anext__()] == [1, 2]
-                reading = asyncio.ensure_future(indexes.__anext__())
-                await asyncio.sleep(0)
-                reading.cancel()  # cancels the read, but not the source
-                with pytest.raises(asyncio.CancelledError):
-                    await reading
-                resume.set()
-                assert [index async for index in indexes] == [3]
-
-        run(scenario())
-
-    def test_close_cancels_async_source(self, scripted: FakePeers) -> None:
-        ended, is_waiting = [], asyncio.Event()
-
-        async def source() -> AsyncIterator[bytes]:
-            try:
-                yield b"first"
-                is_waiting.set()
-                await asyncio.Event().wait()
-            finally:
-                ended.append(True)
-
-        async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
-                async with client.request_updates(source()) as indexes:
-                    assert await indexes.__anext__() == 1
-                    reading = asyncio.ensure_future(indexes.__anext__())
-                    await asyncio.sleep(0)
-                    await is_waiting.wait()
-                assert ended == [True]
-                with pytest.raises(ClosedError):
-                    await reading
-
-        run(scenario())
-
-    def test_async_source_error_propagates(self, scripted: FakePeers) -> None:
-        async def source() -> AsyncIterator[bytes]:
-            yield b"first"
-            raise KeyError("broken")
-
-        async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
-                indexes = client.request_updates(source())
-                assert await indexes.__anext__() == 1
-                with pytest.raises(KeyError):
-                    await indexes.__anext__()
-                assert [index async for index in indexes] == []
-
-        run(scenario())
-
-    def test_cancelled_capacity_wait_loses_no_item(self, scripted: FakePeers) -> None:
-        async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=1) as client:
+            async with ZmqRaftProducer(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=1) as producer:
                 scripted["1"].silent = True
-                indexes = client.request_updates([b"0", b"1", b"2"])
-                reading = asyncio.ensure_future(indexes.__anext__())
-                await until(lambda: client._limit.count == 1)
-                await asyncio.sleep(0.01)
-                reading.cancel()
+                await producer.send(b"first")
+                sending = asyncio.ensure_future(producer.send(b"cancelled"))
+                await asyncio.sleep(0)
+                sending.cancel()
                 with pytest.raises(asyncio.CancelledError):
-                    await reading
+                    await sending
                 scripted["1"].silent = False
-                assert [index async for index in indexes] == [1, 2, 3]
-                assert [entry.data for entry in scripted.log] == [b"0", b"1", b"2"]
+                await producer.send(b"second")
+            assert [entry.data for entry in scripted.log] == [b"first", b"second"]
 
         run(scenario())
 

@@ -8,23 +8,32 @@ from pathlib import Path
 
 import pytest
 
+from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
+from support.fake_peers import numbers
+from support.local_cluster import SECRET, wait_for
 from support.variants import Cluster, Variant
 from zmqraft.client.session import session
-from zmqraft.errors import NotSupportedError, RequestExpiredError
+from zmqraft.errors import NotSupportedError, ProducerError, RequestExpiredError
 from zmqraft.protocol import new_request_id, request_id_seconds
 
 
 @pytest.mark.quick
-def test_stream_commits_a_prefix(tmp_path: Path) -> None:
+def test_producer_commits_a_prefix(tmp_path: Path, clients: Clients) -> None:
+    expired_id = new_request_id(1.0)
+
+    async def produce(url: str) -> None:
+        async with clients.ZmqRaftProducer(url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as producer:
+            for data in numbers(3000):
+                await producer.send(data, request_id=expired_id if data == b"100" else None)
+
     with Cluster(Variant(), tmp_path) as cluster:
         cluster.start(1)
+        with pytest.raises(ProducerError) as caught:
+            clients.run(produce(cluster.settings["1"].url))
+        assert isinstance(caught.value.__cause__, RequestExpiredError)
+        assert caught.value.unconfirmed[0] == (expired_id, b"100")
         client = cluster.client()
-        items = [(None, b"%d" % number) for number in range(3000)]
-        items[100] = (new_request_id(1.0), b"expired")
-        with pytest.raises(RequestExpiredError):
-            list(client.request_updates(items))
         client.request_update(None, b"100")
         assert [int(entry.data) for entry in client.request_entries(0) if entry.is_state] == [*range(101)]
 

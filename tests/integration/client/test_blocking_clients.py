@@ -61,7 +61,6 @@ class TestFutures:
             for waits in (
                 lambda: client.request_update(None, b"no"),
                 lambda: next(client.request_entries()),
-                lambda: next(client.request_updates([b"no"])),
                 client.request_config,
             ):
                 with pytest.raises(RuntimeError, match="callback"):
@@ -158,18 +157,6 @@ class TestClosing:
         done = run_python(textwrap.dedent(code), tmp_path)
         assert (done.returncode, done.stdout) == (0, "end\n")
 
-    def test_interrupt_in_source_closes_stream(self, client: ZmqRaftClient) -> None:
-        def source() -> Iterator[bytes]:
-            yield from [b"data"] * 5
-            raise KeyboardInterrupt
-
-        stream = client.request_updates(source())
-        with pytest.raises(KeyboardInterrupt):
-            next(stream)
-        with pytest.raises(ClosedError):
-            next(stream)
-        wait_for(lambda: client._session.request_count == client._limit.count == 0, "the end of all updates")
-
 
 class TestOptions:
     @pytest.mark.parametrize(
@@ -206,11 +193,8 @@ class TestOptions:
                 ClientOptions(**{name: value})
 
     def test_rejects_invalid_arguments(self, client: ZmqRaftClient) -> None:
-        for in_flight in (0, 1.5, True, None):
-            with pytest.raises(ConfigurationError, match="in_flight"):
-                client.request_updates([], cast(int, in_flight))
         with pytest.raises(ConfigurationError, match="timeout"):
-            client.request_updates([], timeout=0)
+            client.submit_update(b"data", timeout=0)
         for wrong in ({"previous_index": -1}, {"previous_index": 2**53}, {"count": 0}, {"snapshot_offset": -1}):
             with pytest.raises(LocalProtocolError, match=next(iter(wrong))):
                 client.request_entries(**wrong)

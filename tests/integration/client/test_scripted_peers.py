@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-from collections.abc import Callable, Coroutine, Iterator
+import threading
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from zmqraft.errors import (
     DiskFullError,
     EntriesCompactedError,
     LocalProtocolError,
+    ProducerError,
     RequestExpiredError,
     RequestTimeoutError,
 )
@@ -44,7 +46,7 @@ async def assert_drained(client: Any) -> None:
 def with_client(
     clients: Clients, peers: FakePeers, scenario: Scenario, kind: str = "ZmqRaftClient", **options: Any
 ) -> None:
-    """Run a scenario with a cluster client or subscriber. By default, no reply is late enough to cause a retry."""
+    """Run a scenario with a client, producer or subscriber. By default, no reply is so late that it is retried."""
     options = {"timeout": LONG_S, "rpc_timeout": LONG_S, "election_grace_delay": SHORT_S, **options}
 
     async def run() -> None:
@@ -52,6 +54,13 @@ def with_client(
             await scenario(client)
 
     clients.run(run())
+
+
+async def produce(producer: Any, updates: Iterable[bytes]) -> Any:
+    """Send updates, and return the result of a flush."""
+    for data in updates:
+        await producer.send(data)
+    return await producer.flush()
 
 
 class TestFailover:
@@ -64,14 +73,12 @@ class TestFailover:
             scripted.leader = "2"
             return [Protocols.REQUEST_UPDATE.encode_response(False, "2")]
 
-        async def scenario(client: Any) -> None:
-            async with client.request_updates(numbers(200), 50) as indexes:
-                assert [index async for index in indexes] == list(range(1, 201))
-            assert client.leader_url == scripted["2"].url
+        async def scenario(producer: Any) -> None:
+            assert await produce(producer, numbers(200)) == 200
             assert [entry.data for entry in scripted.log] == numbers(200)
 
         scripted["1"].script[b"="] = respond
-        with_client(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=50)
 
     def test_refusal_by_next_leader_says_that_update_may_be_committed(
         self, clients: Clients, scripted: FakePeers
@@ -98,14 +105,12 @@ class TestFailover:
         timeout = SHORT_S if error_type is RequestTimeoutError else LONG_S
 
         async def scenario(client: Any) -> None:
-            stream = client.request_updates([(request_id, b"data")], timeout=timeout)
             if error_type is ClosedError:
                 await client.close()
             elif error_type is RequestTimeoutError:
                 scripted["1"].silent = True
                 (await client.submit_update(b"takes the capacity")).add_done_callback(lambda done: done.exception())
             for call in (
-                lambda: anext(stream),
                 lambda: client.request_update(request_id, b"data", timeout=timeout),
                 lambda: client.request_config_update(request_id, [("1", scripted["1"].url)], timeout=timeout),
                 lambda: client.request(Protocols.REQUEST_UPDATE, b"data", request_id=request_id, timeout=timeout),
@@ -160,18 +165,19 @@ class TestBatching:
     """The Updates extension; see docs/protocol.md, "Batched updates"."""
 
     def test_concurrent_updates_are_batched(self, clients: Clients, scripted: FakePeers) -> None:
-        async def scenario(client: Any) -> None:
-            await client.request_config()
-            async with client.request_updates(numbers(200), 100) as indexes:
-                assert [index async for index in indexes] == list(range(1, 201))
+        async def scenario(producer: Any) -> None:
+            # Hold up the I/O thread, so that the batches do not depend on its speed.
+            is_sent = threading.Event()
+            producer._driver.post(lambda _: is_sent.wait(LONG_S))
+            for data in numbers(200):
+                await producer.send(data)
+            is_sent.set()
+            assert await producer.flush() == 200
             assert [entry.data for entry in scripted.log] == numbers(200)
             assert scripted["1"].count(b"zmqraft.updates") + scripted["1"].count(b"=") <= 50
-            futures = [await client.submit_update(data) for data in numbers(10)]
-            assert [await future for future in futures] == list(range(201, 211))
-            await assert_drained(client)
 
         scripted.is_zmqraft = True
-        with_client(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftProducer")
 
     def test_batch_with_known_ids_is_split(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
@@ -182,8 +188,10 @@ class TestBatching:
             assert indexes == [scripted.index_by_id[each] for each in (*ids, ids[0])]
             assert indexes[:20:5] == first
             assert len(scripted.log) == 20
-            async with client.request_updates(((each, b"data") for each in reversed(ids)), 160) as stream:
-                assert [index async for index in stream] == indexes[-2::-1]
+            async with clients.ZmqRaftProducer(scripted.urls, secret=SECRET, timeout=LONG_S) as producer:
+                for each in reversed(ids):
+                    await producer.send(b"data", request_id=each)
+                assert await producer.flush() == max(indexes)
             assert len(scripted.log) == 20
             await assert_drained(client)
 
@@ -200,14 +208,14 @@ class TestBatching:
             futures = [await client.submit_update(data) for data in numbers(10)]
             outcomes = await asyncio.gather(*futures, return_exceptions=True)
             assert [type(outcome) for outcome in outcomes] == [int] * 7 + [RequestExpiredError] + [int] * 2
-            stream = client.request_updates(numbers(100), 40)
-            # The updates of a rejected batch are sent again one by one, so a later update may overtake them.
-            indexes = [await stream.__anext__() for _ in range(7)]
-            assert min(indexes) >= 10
-            assert [scripted.log[index - 1].data for index in indexes] == numbers(7)
-            with pytest.raises(RequestExpiredError):
-                await stream.__anext__()
             await assert_drained(client)
+            with pytest.raises(ProducerError) as caught:
+                async with clients.ZmqRaftProducer(scripted.urls, secret=SECRET, rpc_timeout=LONG_S) as producer:
+                    await produce(producer, numbers(100))
+            assert isinstance(caught.value.__cause__, RequestExpiredError)
+            assert caught.value.unconfirmed[0][1] == b"7"
+            # This peer does not enforce the order, so it may also have committed later updates.
+            assert {entry.data for entry in scripted.log[9:]} >= set(numbers(7))
 
         scripted.is_zmqraft = True
         scripted["1"].script[b"="] = respond
@@ -277,7 +285,6 @@ class TestLimits:
                 lambda: client.request_message(b"kv"),
                 lambda: client.request(Protocols.REQUEST_WEB_MONITOR_URL),
                 lambda: client.request_entries().__anext__(),
-                lambda: client.request_updates([b"data"]).__anext__(),
                 lambda: client.request_update(None, b"data"),
             ]
             for request in requests:
@@ -315,7 +322,7 @@ class TestLimits:
             await asyncio.gather(*futures)
             await assert_drained(client)
 
-        monkeypatch.setattr("zmqraft.client.io.requester._IN_FLIGHT_SIZE_MAX", 100_500)
+        monkeypatch.setattr("zmqraft.client.io.requester.IN_FLIGHT_SIZE_MAX", 100_500)
         scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
@@ -352,86 +359,87 @@ class TestLimits:
         with_client(clients, scripted, scenario, in_flight_max=2)
 
 
-class TestUpdateStreams:
-    def test_accepts_all_item_types(self, clients: Clients, scripted: FakePeers) -> None:
+class TestProducer:
+    def test_accepts_all_data_types(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario(producer: Any) -> None:
+            assert await producer.flush() == 0
+            buffer = bytearray(b"b")
+            for data in (b"a", buffer, memoryview(buffer)):
+                await producer.send(data)
+            buffer[:] = b"x"
+            scripted["1"].silent = False
+            assert await producer.flush() == 3
+            assert [entry.data for entry in scripted.log] == [b"a", b"b", b"b"]
+
+        scripted["1"].silent = True
+        with_client(clients, scripted, scenario, "ZmqRaftProducer")
+
+    @pytest.mark.parametrize("is_zmqraft", [False, True])
+    def test_repeated_id_is_committed_once(self, clients: Clients, scripted: FakePeers, is_zmqraft: bool) -> None:
         first, second = new_request_id(), new_request_id()
-        items = [b"a", bytearray(b"b"), memoryview(b"c"), (first, b"d"), (None, b"e"), (second, b"f"), (first, b"d")]
 
-        async def scenario(client: Any) -> None:
-            assert [index async for index in client.request_updates(items)] == [1, 2, 3, 4, 5, 6, 4]
-            assert [index async for index in client.request_updates([])] == []
-            assert (scripted.index_by_id[first], scripted.index_by_id[second]) == (4, 6)
-            await assert_drained(client)
+        async def scenario(producer: Any) -> None:
+            for request_id in (first, None, second, first):
+                await producer.send(b"data", request_id=request_id)
+            scripted["1"].silent = False
+            assert await producer.flush() == len(scripted.log) == 3
+            assert (scripted.index_by_id[first], scripted.index_by_id[second]) == (1, 3)
 
-        with_client(clients, scripted, scenario)
+        scripted.is_zmqraft = is_zmqraft
+        scripted["1"].silent = True
+        with_client(clients, scripted, scenario, "ZmqRaftProducer")
 
-    def test_concurrent_streams(self, clients: Clients, scripted: FakePeers) -> None:
-        async def scenario(client: Any) -> None:
-            streams = [client.request_updates(numbers(100), 10) for _ in range(2)]
-            pairs = [[await stream.__anext__() for stream in streams] for _ in range(100)]
-            assert sorted(itertools.chain(*pairs)) == list(range(1, 201))
-            assert pairs == sorted(pairs)
+    def test_concurrent_senders_keep_their_order(self, clients: Clients, scripted: FakePeers) -> None:
+        halves = [numbers(200)[:100], numbers(200)[100:]]
 
-        with_client(clients, scripted, scenario, in_flight_max=25)
+        async def scenario(producer: Any) -> None:
+            await asyncio.gather(*(produce(producer, half) for half in halves))
+            for half in halves:
+                assert [entry.data for entry in scripted.log if entry.data in half] == half
 
-    def test_source_is_consumed_lazily(self, clients: Clients, scripted: FakePeers) -> None:
-        taken: list[int] = []
+        with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=25)
 
-        def source() -> Iterator[bytes]:
-            for number in itertools.count():
-                taken.append(number)
-                yield b"%d" % number
+    def test_waits_time_out_but_updates_continue(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario(producer: Any) -> None:
+            for data in numbers(8):
+                await producer.send(data)
+            with pytest.raises(RequestTimeoutError):
+                await producer.send(b"too much", timeout=SHORT_S)
+            with pytest.raises(RequestTimeoutError):
+                await producer.flush(SHORT_S)
+            scripted["1"].silent = False
+            assert await producer.flush() == 8
+            assert [entry.data for entry in scripted.log] == numbers(8)
 
-        async def scenario(client: Any) -> None:
-            stream = client.request_updates(source(), 16)
-            assert taken == []
-            assert [await stream.__anext__() for _ in range(100)] == list(range(1, 101))
-            first_count = len(taken)
-            assert 100 < first_count <= 115
-            scripted["1"].script[b"="] = lambda _: []
-            del stream  # the finalizer closes it
-            gc.collect()
-            await assert_drained(client)
+        scripted["1"].silent = True
+        with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=8)
 
-            stream = client.request_updates(source(), 8)
-            waiting = asyncio.ensure_future(stream.__anext__())
-            await until(lambda: client._session.request_count == 8)
-            await stream.close()
-            with pytest.raises(ClosedError, match="the stream is closed"):
-                await waiting
-            assert len(taken) == first_count + 8
-            await assert_drained(client)
-
-        with_client(clients, scripted, scenario)
-
-    def test_client_close_ends_stream(self, clients: Clients, scripted: FakePeers) -> None:
-        async def scenario(client: Any) -> None:
-            stream = client.request_updates(numbers(100), 10)
-            waiting = asyncio.ensure_future(stream.__anext__())
+    def test_close_wakes_waiting_sender(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario() -> None:
+            producer = clients.ZmqRaftProducer(scripted.urls, secret=SECRET, rpc_timeout=LONG_S, in_flight_max=10)
+            waiting = asyncio.ensure_future(produce(producer, numbers(100)))
             await until(lambda: scripted["1"].count(b"=") == 10)
-            await client.close()
-            with pytest.raises(ClosedError):
+            with pytest.raises(ProducerError) as caught:
+                await producer.close(0)
+            assert [data for _, data in caught.value.unconfirmed] == numbers(10)
+            with pytest.raises((ProducerError, ClosedError)):
                 await waiting
-            assert [index async for index in stream] == []
-            with pytest.raises(ClosedError):
-                await client.request_updates([]).__anext__()
 
         scripted["1"].script[b"="] = lambda _: []
-        with_client(clients, scripted, scenario)
+        clients.run(scenario())
 
-    def test_invalid_item_ends_stream(self, clients: Clients, scripted: FakePeers) -> None:
-        async def scenario(client: Any) -> None:
-            for item in (b"", "text", None, (None, b"a", b"b"), (b"short", b"a"), bytes(11 * 1024 * 1024)):
-                source, count = iter([b"a", b"b", item, b"c"]), len(scripted.log)
-                stream = client.request_updates(source)
-                assert [await stream.__anext__() for _ in range(2)] == [count + 1, count + 2]
+    def test_invalid_update_is_not_taken(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario(producer: Any) -> None:
+            await producer.send(b"before")
+            for data in (b"", "text", None, (None, b"a"), bytes(11 * 1024 * 1024)):
                 with pytest.raises(LocalProtocolError):
-                    await stream.__anext__()
-                assert [index async for index in stream] == []
-                assert list(source) == [b"c"]
-                await assert_drained(client)
+                    await producer.send(data)
+            with pytest.raises(LocalProtocolError):
+                await producer.send(b"a", request_id=b"short")
+            await producer.send(b"after")
 
-        with_client(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, "ZmqRaftProducer")
+        assert [entry.data for entry in scripted.log] == [b"before", b"after"]
 
 
 class TestOtherRequests:

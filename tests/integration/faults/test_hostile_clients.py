@@ -18,6 +18,7 @@ from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import resident_kib
 from support.process_cluster import ProcessCluster
+from support.writers import commit_all
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
@@ -46,7 +47,7 @@ def test_survives_file_descriptor_exhaustion(tmp_path: Path) -> None:
                 cluster.enter_context(socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S))
         # The second client needs a new connection.
         for each in (client, cluster.client()):
-            assert len(list(each.request_updates(b"%d" % number for number in range(300)))) == 300
+            assert len(commit_all(each, (b"%d" % number for number in range(300)))) == 300
         cluster.check_alive()
         wait_for(lambda: dropped(client)["too many connections"], "a count of the connections that were closed")
         cluster.stop()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import itertools
 import os
 import socket
 import threading
@@ -12,11 +11,13 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import zmq
 from zmq.utils import z85
 
+from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
 from support.local_cluster import RawClient, SteadyCluster, cluster_settings, key_of_peer, wait_for
@@ -31,6 +32,7 @@ from zmqraft.errors import (
     ConfigurationError,
     NotSupportedError,
     PeerFailedError,
+    ProducerError,
     RequestTimeoutError,
 )
 from zmqraft.protocol import FramesProtocol, Protocols
@@ -470,7 +472,7 @@ def test_adds_and_revokes_key(tmp_path: Path) -> None:
                 pass
             revoke(keys, "late")
             with pytest.raises(AccessDeniedError, match="removed"):
-                list(client.request_updates(itertools.repeat(b"more"), in_flight=1))
+                wait_for(lambda: not client.request_update(None, b"more"), "the refusal")
             with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as other:
                 # The publisher reloads the file on its own schedule.
                 with contextlib.suppress(RequestTimeoutError):
@@ -478,6 +480,30 @@ def test_adds_and_revokes_key(tmp_path: Path) -> None:
                         other.request_update(None, b"more")
                 last = other.request_update(None, b"not for the subscriber")
             assert subscriber.last_index < last
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_revoked_key_fails_producer(tmp_path: Path, api: str) -> None:
+    clients = Clients(api)
+    keys = make_keys(tmp_path / "keys")
+
+    async def send_until_refused(producer: Any) -> None:
+        async with producer:
+            while True:
+                await producer.send(b"more")
+
+    async def scenario(url: str) -> None:
+        producer = clients.ZmqRaftProducer(url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S, in_flight_max=1)
+        await producer.send(b"first")
+        assert await producer.flush() > 0
+        revoke(keys, "writer")
+        with pytest.raises(ProducerError, match="removed") as caught:
+            await send_until_refused(producer)
+        assert isinstance(caught.value.__cause__, AccessDeniedError)
+        assert [data for _, data in caught.value.unconfirmed] == [b"more"]
+
+    with SteadyCluster(secure_settings(tmp_path, 1, keys)) as cluster:
+        clients.run(scenario(cluster.leader().url), count_descriptors=False)
 
 
 def test_revoked_key_cannot_use_earlier_connections(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
 from support.process_cluster import SECRET, ProcessCluster, check_entries
+from support.writers import commit_all
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
 from zmqraft.storage.state.raft_persistence import RaftPersistence
@@ -143,7 +144,7 @@ def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.client()
-        indexes = list(client.request_updates(b"%d" % number * 100 for number in range(5000)))
+        indexes = commit_all(client, (b"%d" % number * 100 for number in range(5000)))
         cluster.join("2")
         for _ in range(2):
             cluster.kill("2")

@@ -8,6 +8,7 @@ import pytest
 
 from support.local_cluster import SteadyCluster, cluster_settings, wait_for
 from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
+from support.writers import commit_all
 from zmqraft.constants import COMMIT_NOTICE
 from zmqraft.protocol import Protocols, decode_uint
 
@@ -197,7 +198,7 @@ def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
         client = cluster.client()
 
         def busy_until_known() -> bool:
-            list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
+            commit_all(client, (b"%d" % number for number in range(100)), in_flight=10)
             return all(peer.is_zmqraft for peer in leader.engine.outbound.peers.values())
 
         wait_for(busy_until_known, "the Capabilities responses")

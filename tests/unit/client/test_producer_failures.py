@@ -1,0 +1,82 @@
+"""How a producer's pipeline handles a refused update, in virtual time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from unittest.mock import Mock
+
+from support.fake_peers import numbers
+from support.session_driver import Sent, ready
+from zmqraft.client import ClientOptions
+from zmqraft.client.io.producer import Pipeline
+from zmqraft.constants import ABSENT
+from zmqraft.errors import ProducerError, RequestExpiredError
+from zmqraft.protocol.schema import Protocols
+
+
+class Harness:
+    """A pipeline that has sent ``count`` updates to a zmq-raft leader, which replies to each one separately."""
+
+    def __init__(self, count: int) -> None:
+        self.driver = ready()
+        self._steps: deque[Callable[[float], None]] = deque()
+        thread = Mock(post=self._steps.append)
+        self.pipeline = Pipeline(Mock(session=self.driver.session, driver=thread, options=ClientOptions()))
+        for data in numbers(count):
+            self.put(data)
+        self.run_steps()
+        self.sent = self.driver.read()
+        assert [message.arguments for message in self.sent] == [(data,) for data in numbers(count)]
+
+    def put(self, data: bytes) -> None:
+        assert self.pipeline.put(next(self.pipeline.numbers), (None, data))
+
+    def run_steps(self) -> None:
+        while self._steps:
+            self._steps.popleft()(self.driver.now)
+
+    def refuse(self, message: Sent) -> None:
+        self.driver.reply(message, Protocols.REQUEST_UPDATE, False, ABSENT)
+        self.run_steps()
+
+    def failure(self) -> ProducerError:
+        """Return the failure, and check that no request is left."""
+        self.run_steps()
+        assert self.driver.read() == []
+        assert self.driver.session.request_count == 0
+        assert self.pipeline.failure is not None
+        assert isinstance(self.pipeline.failure.__cause__, RequestExpiredError)
+        return self.pipeline.failure
+
+
+def test_updates_queued_during_failure_are_not_sent() -> None:
+    harness = Harness(2)
+    first, second = harness.sent
+    harness.put(b"before")
+    harness.refuse(second)
+    harness.put(b"after")
+    harness.run_steps()
+    harness.driver.committed(first, 2)
+    assert harness.failure().unconfirmed == [(second.id, b"1"), (None, b"before"), (None, b"after")]
+
+
+def test_confirms_earlier_updates_before_failing() -> None:
+    harness = Harness(4)
+    driver, sent = harness.driver, harness.sent
+    harness.refuse(sent[2])
+    assert not harness.pipeline.is_ended
+    assert driver.session.request_count == 2
+    driver.committed(sent[3], 10)
+    assert driver.session.counters.unknown_replies == 1
+    driver.committed(sent[1], 8)
+    driver.committed(sent[0], 7)
+    assert harness.failure().unconfirmed == [(sent[2].id, b"2"), (sent[3].id, b"3")]
+    assert harness.pipeline.last_index == 8
+
+
+def test_cause_is_the_error_of_the_earliest_update() -> None:
+    harness = Harness(3)
+    harness.refuse(harness.sent[1])
+    harness.refuse(harness.sent[0])
+    assert harness.sent[0].id.hex() in str(harness.failure().__cause__)
