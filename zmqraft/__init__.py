@@ -32,6 +32,7 @@ from zmqraft.errors import (
     NotSupportedError,
     OutcomeUnknownError,
     PeerFailedError,
+    ProducerError,
     QuotaExceededError,
     ReplicaFailedError,
     RequestError,
@@ -45,7 +46,7 @@ from zmqraft.errors import (
 
 if TYPE_CHECKING:
     from zmqraft.api import SnapshotBase, StateMachineBase
-    from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+    from zmqraft.client import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
     from zmqraft.common import SnapshotChunk
     from zmqraft.protocol import LogEntry
     from zmqraft.replicated import (
@@ -107,6 +108,7 @@ __all__ = [
     "Page",
     "Peer",
     "PeerFailedError",
+    "ProducerError",
     "Queue",
     "QuotaExceededError",
     "ReplicaFailedError",
@@ -127,6 +129,7 @@ __all__ = [
     "ZmqRaft",
     "ZmqRaftClient",
     "ZmqRaftError",
+    "ZmqRaftProducer",
     "ZmqRaftSubscriber",
     "command",
     "query",
@@ -145,6 +148,7 @@ _MODULES = {
     "StateMachineBase": "zmqraft.api",
     "ZmqRaft": "zmqraft.server",
     "ZmqRaftClient": "zmqraft.client",
+    "ZmqRaftProducer": "zmqraft.client",
     "ZmqRaftSubscriber": "zmqraft.client",
 }
 

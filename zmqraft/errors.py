@@ -240,6 +240,30 @@ class ClosedError(RequestError):
     """The client, socket, stream or peer is closed. An update that was pending may be committed; see ``request_id``."""
 
 
+class ProducerError(ZmqRaftError):
+    """A producer has failed for good, and each of its calls raises this error. ``__cause__`` has the reason.
+
+    To continue without duplicates, let one owner send the `unconfirmed` updates through a new producer, with their
+    ids. If the leader has refused an update, it is the first in the list.
+
+    Attributes:
+        unconfirmed: The ``(request_id, data)`` of each accepted update beyond the confirmed prefix, in order. Some may
+            be in the log, or still arrive there. The id is None if the update has no id of yours, and was never
+            transmitted. The list lacks the update of a ``send`` that has raised.
+    """
+
+    def __init__(self, reason: str, unconfirmed: list[tuple[bytes | None, bytes]]) -> None:
+        super().__init__(
+            f"the producer has failed with {len(unconfirmed)} update(s) unconfirmed, which may be lost: "
+            f"{reason.removesuffix('.')}. ProducerError.unconfirmed lists them for a new producer"
+        )
+        self.unconfirmed = unconfirmed
+        self._reason = reason
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._reason, self.unconfirmed), vars(self)
+
+
 # --- replicated objects -----------------------------------------------------------------------------------------------
 
 

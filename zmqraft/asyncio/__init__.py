@@ -3,11 +3,11 @@
 Each class mirrors the class with the same name in `zmqraft`, `zmqraft.client`, `zmqraft.server` or `zmqraft.api`::
 
     async with ZmqRaftClient(urls, secret=secret) as client:
-        index = await client.request_update(None, data)
+        index = await client.request_update(data)
 
-A client is bound to the event loop in which it was created, and uses no thread. Every call can be cancelled without
-leaking requests, tasks or sockets. Cancelling a read, or a write that is still waiting for capacity, has no effect on
-the cluster. A write that was already sent may still be committed.
+A client is bound to the event loop in which it was created, and only a producer uses a thread. Every call can be
+cancelled without leaking requests, tasks or sockets. Cancelling a read, or a write that is still waiting for capacity,
+has no effect on the cluster. A write that was already sent may still be committed.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from zmqraft.asyncio.clients import (
     ZmqRaftClient,
     ZmqRaftPeerClient,
     ZmqRaftPeerSub,
+    ZmqRaftProducer,
     ZmqRaftSubscriber,
 )
 from zmqraft.asyncio.locks import Lease, Lock
 from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
 from zmqraft.asyncio.replicated import Client, Observer, Peer
-from zmqraft.client.io.streams import EntriesStream, UpdatesStream
+from zmqraft.client.io.streams import EntriesStream
 
 __all__ = [
     "Client",
@@ -32,12 +33,12 @@ __all__ = [
     "Observer",
     "Peer",
     "StateMachineBase",
-    "UpdatesStream",
     "ZmqProtocolSocket",
     "ZmqRaft",
     "ZmqRaftClient",
     "ZmqRaftPeerClient",
     "ZmqRaftPeerSub",
+    "ZmqRaftProducer",
     "ZmqRaftSubscriber",
     "build_peer",
 ]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, cast, overload
 
-from zmqraft.asyncio.loop_driver import LoopDriver, call_result
-from zmqraft.asyncio.submissions import SubmittedFuture, flush_in_loop
-from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls
+from zmqraft._logging import running_loop
+from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal, call_result
+from zmqraft.asyncio.submissions import SubmittedFuture, end_block_in_loop
+from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls, update_arguments
 from zmqraft.client.io.base import (
     ClusterClientBase,
     LogClientBase,
@@ -19,7 +20,10 @@ from zmqraft.client.io.base import (
     with_member,
     without_member,
 )
-from zmqraft.client.io.streams import NOT_READY, ChunkT, EntriesStream, UpdateInput, UpdatesStream, iterate
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.producer import ProducerBase
+from zmqraft.client.io.streams import ChunkT, EntriesStream, iterate
+from zmqraft.client.io.submissions import LeaderCheck
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
@@ -54,7 +58,7 @@ class ZmqProtocolSocket(LogClientBase):
         """Close the sockets immediately. Idempotent.
 
         Pending requests fail with `~zmqraft.errors.ClosedError`, and a warning counts the submitted updates among them.
-        To wait for those updates, await `~ZmqRaftClient.flush` first, as an ``async with`` block does.
+        An ``async with`` block first waits for those updates; see docs/log-clients.md, "Shutting down".
         """
         await self._driver.close_with(self._close)
 
@@ -91,10 +95,10 @@ class ZmqProtocolSocket(LogClientBase):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, error_type: object = None, *_: object) -> None:
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         try:
-            if error_type is None and not self.closed and self._driver.loop.is_running():
-                await flush_in_loop(self._submissions, is_exit=True)
+            if not self.closed and self._driver.loop.is_running():
+                await end_block_in_loop(self._submissions, error, LeaderCheck(self._requester).poll)
         finally:
             await self.close()
 
@@ -102,7 +106,19 @@ class ZmqProtocolSocket(LogClientBase):
 class RaftRequests(ZmqProtocolSocket):
     """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
-    async def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
+    @overload
+    async def request_update(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> int: ...
+
+    @overload
+    async def request_update(
+        self, request_id: bytes | None, /, data: Bytes, *, timeout: float | None = None
+    ) -> int: ...
+
+    async def request_update(
+        self, *arguments: Any, data: Any = ..., request_id: bytes | None = None, timeout: float | None = None
+    ) -> int:
         """Append an entry to the log, and wait until the leader has committed and applied it.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_update`.
@@ -113,6 +129,7 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry.
         """
+        data, request_id = update_arguments(arguments, data, request_id)
         index: int = await call_result(self._updates, data, request_id, timeout)
         return index
 
@@ -126,36 +143,9 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             A future of the log index.
         """
-        future: asyncio.Future[int] = await self._updates.submit(data, request_id, timeout)
-        return self._submissions.track(future, SubmittedFuture)
-
-    async def flush(self, timeout: float | None = None) -> None:
-        """Wait for the updates that `submit_update` and ``submit`` have accepted before this call, in any task.
-
-        The argument and errors are those of `zmqraft.client.ZmqRaftClient.flush`. If the call is cancelled, the updates
-        continue.
-        """
-        self._driver.check()
-        await flush_in_loop(self._submissions, timeout)
-
-    def request_updates(
-        self,
-        updates: Iterable[Bytes | tuple[bytes | None, Bytes]] | AsyncIterable[Bytes | tuple[bytes | None, Bytes]],
-        in_flight: int = 1024,
-        *,
-        timeout: float | None = None,
-    ) -> UpdatesStream:
-        """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
-
-        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_updates`. ``updates`` may also be an
-        async iterable, in which case indexes are yielded even while the next update is awaited.
-
-        Returns:
-            An async iterator over the log indexes, in the order of ``updates``.
-        """
-        if isinstance(updates, AsyncIterable):
-            return self._stream_updates(_AsyncSource(aiter(updates)), in_flight, timeout)
-        return self._stream_updates(UpdateInput(iter(updates)), in_flight, timeout)
+        future = SubmittedFuture(self._submissions, self._driver.loop)
+        await self._updates.submit(data, request_id, timeout, future)
+        return self._submissions.track(future)
 
     @overload
     def request_entries(
@@ -325,8 +315,9 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result.
         """
-        future: asyncio.Future[bytes | None] = await self._applies.submit(data, request_id, timeout)
-        return self._submissions.track(future, SubmittedFuture)
+        future = SubmittedFuture(self._submissions, self._driver.loop)
+        await self._applies.submit(data, request_id, timeout, future)
+        return self._submissions.track(future)
 
     async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine, and return its result.
@@ -349,6 +340,75 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             The id of the new leader.
         """
         return await self._transfer_leadership(peer_id, timeout)
+
+
+class ZmqRaftProducer(ProducerBase):
+    """Appends a sequence of updates to the log: in order, once, and without gaps.
+
+    The tasks of one event loop may share it. Its I/O runs in a thread, so updates continue while the loop is busy::
+
+        async with ZmqRaftProducer.from_config("cluster.yaml") as producer:
+            async for event in events:
+                await producer.send(event)
+
+    The arguments, guarantees and errors are those of `zmqraft.client.ZmqRaftProducer`. It needs a running event loop.
+    """
+
+    def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
+        self._loop = asyncio.get_running_loop()
+        super().__init__(urls, options, **keywords)
+
+    async def send(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> None:
+        """Accept an update, and send it in the background. This waits only for capacity.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftProducer.send`. Tasks that wait keep the order of
+        their calls. A call that is cancelled has not accepted its update.
+        """
+        update = self._new_update(data, request_id, timeout)
+        if not self._try_put(update):
+            with self._pipeline.place() as number:
+                await self._put(number, update, timeout)
+
+    async def flush(self, timeout: float | None = None) -> int:
+        """Wait until all updates that any task has sent before this call are committed.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftProducer.flush`. If the call is cancelled, the
+        updates continue.
+
+        Returns:
+            The highest log index of this producer's confirmed updates, or 0 if there are none.
+        """
+        return await self._flush(timeout)
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Wait for the pending updates, and close the producer in any case.
+
+        The argument and errors are those of `zmqraft.client.ZmqRaftProducer.close`. If the call is cancelled, the
+        producer gives up at once, and warns.
+        """
+        await self._close(timeout)
+
+    def _new_signal(self) -> Signal:
+        return LoopSignal(asyncio.get_running_loop())
+
+    def _now(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    def _check_caller(self) -> None:
+        super()._check_caller()
+        if running_loop() is not self._loop:
+            raise RuntimeError(
+                "this producer belongs to another event loop; create one in each loop, or a blocking one"
+            )
+
+    def _can_wait(self) -> bool:
+        return running_loop() is not None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        await self._exit(error)
 
 
 class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
@@ -433,50 +493,3 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
 
     async def __anext__(self) -> Broadcast:
         return await self._read_or_stop(self._queue.get())
-
-
-#: Returned by `_next_item` when the iterable is exhausted.
-_EXHAUSTED = object()
-
-
-class _AsyncSource(UpdateInput):
-    """Wraps an async iterable that a caller passes to ``request_updates``.
-
-    A separate task awaits the next item, so that the stream can yield the indexes of earlier updates meanwhile.
-    """
-
-    def __init__(self, items: AsyncIterator[object]) -> None:
-        super().__init__(items=iter(()))  # The synchronous iterator is unused, because `_next` is overridden.
-        self._async_items = items
-        self._task: asyncio.Task[object] | None = None
-
-    def _next(self, wake: Callable[[], None]) -> object:
-        if self._task is None:
-            self._task = asyncio.ensure_future(_next_item(self._async_items))
-            self._task.add_done_callback(lambda _: wake())
-        if not self._task.done():
-            return NOT_READY
-        task = self._task
-        self._task = None
-        item = task.result()
-        if item is _EXHAUSTED:
-            raise StopIteration
-        return item
-
-    async def close(self) -> None:
-        await super().close()
-        task = self._task
-        self._task = None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
-            if not task.cancelled():
-                task.exception()  # Retrieve any exception, so that asyncio does not log it.
-
-
-async def _next_item(items: AsyncIterator[object]) -> object:
-    """Return the next item, or _EXHAUSTED at the end, because a task cannot raise StopAsyncIteration."""
-    try:
-        return await items.__anext__()
-    except StopAsyncIteration:
-        return _EXHAUSTED

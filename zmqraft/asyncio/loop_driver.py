@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import threading
 import types
 from collections import deque
@@ -25,6 +26,7 @@ import zmq
 from zmqraft._logging import running_loop
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
+from zmqraft.client.io.io_thread import check_process
 from zmqraft.client.io.requester import CallQueue, RequestFutureBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
@@ -199,6 +201,7 @@ class LoopDriver(Driver):
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
             )
         super().__init__(session, options)
+        self._process_id = os.getpid()
         # The ZMQ_FD of each watched socket.
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         #: Whether an iteration is scheduled.
@@ -218,10 +221,12 @@ class LoopDriver(Driver):
         return self.loop.time()
 
     def check(self) -> None:
+        check_process(self._process_id, "client or peer")
         if not self._closed:
             _check_loop(self.loop)
 
     def _check_running(self) -> None:
+        check_process(self._process_id, "client or peer")
         if not self.loop.is_running():
             state = "is closed" if self.loop.is_closed() else "has stopped"
             raise RuntimeError(
@@ -249,6 +254,8 @@ class LoopDriver(Driver):
 
     async def close_with(self, close: Callable[[], None]) -> None:
         """Call a function that closes the driver. If the driver's event loop is running, call it in that loop."""
+        if os.getpid() != self._process_id:
+            return  # After a fork, the event loop and the sockets belong to the parent.
         if self.loop.is_running() and self.loop is not asyncio.get_running_loop():
             await self.run_in_loop(lambda: self.close_with(close))
         else:

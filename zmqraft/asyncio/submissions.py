@@ -7,7 +7,7 @@ from collections.abc import Generator
 from typing import Any
 
 from zmqraft.asyncio.loop_driver import LoopSignal, RequestFuture
-from zmqraft.client.io.submissions import Submissions
+from zmqraft.client.io.submissions import UNTRACKED, HasLeader, Submissions
 
 
 class SubmittedFuture(RequestFuture):
@@ -18,9 +18,12 @@ class SubmittedFuture(RequestFuture):
 
     __slots__ = ()
 
-    submissions: Submissions
-    number: int
+    number = UNTRACKED
     is_retrieved = False
+
+    def __init__(self, submissions: Submissions, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop=loop)
+        self._submissions = submissions
 
     def peek_error(self) -> BaseException | None:
         # This also turns off asyncio's own report of an unretrieved exception, which has no rate limit.
@@ -28,15 +31,15 @@ class SubmittedFuture(RequestFuture):
 
     def set_result(self, result: Any, /) -> None:
         super().set_result(result)
-        self.submissions.on_done(self)
+        self._submissions.on_done(self)
 
     def set_exception(self, exception: type | BaseException, /) -> None:
         super().set_exception(exception)
-        self.submissions.on_done(self)
+        self._submissions.on_done(self)
 
     def cancel(self, msg: Any | None = None) -> bool:
         is_cancelled = super().cancel(msg)
-        self.submissions.on_done(self)
+        self._submissions.on_done(self)
         return is_cancelled
 
     def result(self) -> Any:
@@ -54,10 +57,10 @@ class SubmittedFuture(RequestFuture):
 
     def _retrieve(self) -> None:
         if self.done():
-            self.submissions.on_retrieve(self)
+            self._submissions.on_retrieve(self)
 
 
-async def flush_in_loop(submissions: Submissions, timeout: float | None = None, *, is_exit: bool = False) -> None:
-    """Run `Submissions.flush` in the current event loop."""
+async def end_block_in_loop(submissions: Submissions, error: BaseException | None, has_leader: HasLeader) -> None:
+    """Run `Submissions.end_block` in the current event loop."""
     loop = asyncio.get_running_loop()
-    await submissions.flush(LoopSignal(loop), loop.time, timeout, is_exit=is_exit)
+    await submissions.end_block(error, has_leader, LoopSignal(loop), loop.time)

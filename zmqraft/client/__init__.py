@@ -1,4 +1,4 @@
-"""Blocking clients for the replicated log. Start with `ZmqRaftClient` to write, and `ZmqRaftSubscriber` to follow.
+"""Blocking clients for the replicated log. Start with `ZmqRaftClient`, `ZmqRaftProducer` or `ZmqRaftSubscriber`.
 
 `zmqraft.asyncio` provides the same clients for asyncio.
 """
@@ -8,11 +8,11 @@ from __future__ import annotations
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.clients import (
     EntriesStream,
-    UpdatesStream,
     ZmqProtocolSocket,
     ZmqRaftClient,
     ZmqRaftPeerClient,
     ZmqRaftPeerSub,
+    ZmqRaftProducer,
     ZmqRaftSubscriber,
 )
 from zmqraft.client.io.sockets import ZmqSocketBase
@@ -29,12 +29,12 @@ __all__ = [
     "LogInfo",
     "SessionCounters",
     "SnapshotChunk",
-    "UpdatesStream",
     "ZmqBaseSocket",
     "ZmqProtocolSocket",
     "ZmqRaftClient",
     "ZmqRaftPeerClient",
     "ZmqRaftPeerSub",
+    "ZmqRaftProducer",
     "ZmqRaftSubscriber",
     "ZmqSocketBase",
 ]

@@ -141,6 +141,22 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
     return peers
 
 
+def update_arguments(positional: tuple[Any, ...], data: Any, request_id: bytes | None) -> tuple[Bytes, bytes | None]:
+    """Return the data and the id of ``request_update(data)``, or of zmq-raft's ``request_update(id, data)``.
+
+    Only the number of arguments decides, because data can look like an id. ``data`` is the ellipsis if it is missing.
+
+    Raises:
+        TypeError: The arguments fit neither form.
+    """
+    given = positional if data is ... else (*positional, data)
+    if len(given) == 1:
+        return given[0], request_id
+    if len(given) == 2 and request_id is None:
+        return given[1], given[0]
+    raise TypeError("request_update() takes either (data, *, request_id=None) or (request_id, data)")
+
+
 def as_seconds(duration: _T | timedelta) -> _T | float:
     """Convert a timedelta to seconds. Anything else is returned as it is, for the caller to validate."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration

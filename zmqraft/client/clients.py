@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, Unpack, cast, overload
 
-from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls
+from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls, update_arguments
 from zmqraft.client.io import streams
 from zmqraft.client.io.base import (
     ClusterClientBase,
@@ -23,8 +23,11 @@ from zmqraft.client.io.base import (
     with_member,
     without_member,
 )
+from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, result_or_cancel
+from zmqraft.client.io.producer import ProducerBase
 from zmqraft.client.io.streams import ChunkT
+from zmqraft.client.io.submissions import LeaderCheck, SubmittedFuture
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -45,40 +48,8 @@ from zmqraft.protocol.entries_flow import SnapshotChunk
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
-_T = TypeVar("_T")
 
-
-class _BlockingStream(Generic[_T]):
-    """A blocking iterator that wraps an async stream. It needs no event loop."""
-
-    def __init__(self, stream: streams.Stream[_T]) -> None:
-        self._stream = stream
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> _T:
-        try:
-            return next_item(self._stream.__anext__())
-        except Exception:
-            raise  # An ordinary error leaves the stream in a consistent state.
-        except BaseException:
-            # KeyboardInterrupt can occur anywhere, so an item may have been lost. Close the stream to avoid a gap.
-            self.close()
-            raise
-
-    def close(self) -> None:
-        """Close the stream and cancel its pending requests. Idempotent and thread-safe."""
-        run(self._stream.close())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
-
-
-class EntriesStream(_BlockingStream["LogEntry | ChunkT"], Generic[ChunkT]):
+class EntriesStream(Generic[ChunkT]):
     """An iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
     It yields `~zmqraft.protocol.LogEntry` objects in log order, without gaps or duplicates, even across a failover.
@@ -96,7 +67,8 @@ class EntriesStream(_BlockingStream["LogEntry | ChunkT"], Generic[ChunkT]):
         ClosedError: The stream or the client was closed.
     """
 
-    _stream: streams.EntriesStream[ChunkT]
+    def __init__(self, stream: streams.EntriesStream[ChunkT]) -> None:
+        self._stream = stream
 
     @property
     def last_index(self) -> int:
@@ -106,36 +78,36 @@ class EntriesStream(_BlockingStream["LogEntry | ChunkT"], Generic[ChunkT]):
         """
         return self._stream.last_index
 
+    def __iter__(self) -> Self:
+        return self
+
     def __next__(self) -> LogEntry | ChunkT:
         # Most entries come from a batch that has already arrived, which needs no coroutine.
         entry = self._stream.next_entry()
         if entry is not None:
             return entry
-        return super().__next__()
+        try:
+            return next_item(self._stream.__anext__())
+        except Exception:
+            raise  # An ordinary error leaves the stream in a consistent state.
+        except BaseException:
+            # KeyboardInterrupt can occur anywhere, so an item may have been lost. Close the stream to avoid a gap.
+            self.close()
+            raise
 
     def batches(self) -> Iterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
         return iterate(self._stream.next_batch)
 
+    def close(self) -> None:
+        """Close the stream and cancel its pending requests. Idempotent and thread-safe."""
+        run(self._stream.close())
 
-class UpdatesStream(_BlockingStream[int]):
-    """An iterator over the log indexes of updates, as returned by `ZmqRaftClient.request_updates`.
+    def __enter__(self) -> Self:
+        return self
 
-    Indexes are in the order of the updates. Nothing is sent until iteration starts.
-
-    Only one thread may iterate. Any thread may call `close`, which makes a blocked iteration raise
-    `~zmqraft.errors.ClosedError`. If you may stop before the end, use a ``with`` block or call `close`. That cancels
-    the updates in flight, but they may still be committed.
-    """
-
-    _stream: streams.UpdatesStream
-
-    def __next__(self) -> int:
-        # Most indexes come from a batch that has already finished, which needs no coroutine.
-        index = self._stream.next_index()
-        if index is not None:
-            return index
-        return super().__next__()
+    def __exit__(self, *error: object) -> None:
+        self.close()
 
 
 class ZmqProtocolSocket(LogClientBase):
@@ -160,7 +132,7 @@ class ZmqProtocolSocket(LogClientBase):
         """Stop the I/O thread and close the sockets. Idempotent.
 
         Pending requests fail with `~zmqraft.errors.ClosedError`, and a warning counts the submitted updates among them.
-        To wait for those updates, call `~ZmqRaftClient.flush` first, as a ``with`` block does.
+        A ``with`` block first waits for those updates; see docs/log-clients.md, "Shutting down".
         """
         self._close()
 
@@ -234,10 +206,10 @@ class ZmqProtocolSocket(LogClientBase):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, error_type: object = None, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         try:
-            if error_type is None and not self.closed and self._driver.can_wait():
-                self._submissions.flush_blocking(is_exit=True)
+            if not self.closed and self._driver.can_wait():
+                self._submissions.end_block_in_thread(error, LeaderCheck(self._requester).poll)
         finally:
             self.close()
 
@@ -245,7 +217,15 @@ class ZmqProtocolSocket(LogClientBase):
 class RaftRequests(ZmqProtocolSocket):
     """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
-    def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
+    @overload
+    def request_update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> int: ...
+
+    @overload
+    def request_update(self, request_id: bytes | None, /, data: Bytes, *, timeout: float | None = None) -> int: ...
+
+    def request_update(
+        self, *arguments: Any, data: Any = ..., request_id: bytes | None = None, timeout: float | None = None
+    ) -> int:
         """Append an entry to the log, and wait until the leader has committed and applied it.
 
         The request id makes an update idempotent. If any client retries it with the same id before the id expires
@@ -253,9 +233,10 @@ class RaftRequests(ZmqProtocolSocket):
         index is returned.
 
         Args:
+            *arguments: ``data``, or as in zmq-raft, ``request_id`` and then ``data``.
+            data: The payload of the entry.
             request_id: An id from `~zmqraft.protocol.new_request_id`, or None to generate one. Pass your own if you
                 need to retry after a timeout or a restart.
-            data: The payload of the entry.
             timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
 
         Returns:
@@ -271,6 +252,7 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
+        data, request_id = update_arguments(arguments, data, request_id)
         self._check_can_wait(request_id)
         return cast(int, result_or_cancel(run(self._updates.submit(data, request_id, timeout))))
 
@@ -279,8 +261,8 @@ class RaftRequests(ZmqProtocolSocket):
     ) -> Future[int]:
         """Send an update without waiting for it to commit.
 
-        Updates are committed in the order of the calls; see docs/log-clients.md, "Order of updates". To wait for all of
-        them, call `flush`.
+        Updates are committed in the order of the calls; see docs/log-clients.md, "Order of updates". If you need no
+        future for each update, use a `ZmqRaftProducer`.
 
         This call blocks only while ``in_flight_max`` updates or 64 MiB are in flight. Cancelling the future stops
         retries, but the update may still be committed. Callbacks of the future run in the I/O thread and must not
@@ -299,62 +281,9 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
-        future: Future[int] = run(self._updates.submit(data, request_id, timeout))
+        future = SubmittedFuture(self._submissions, self._driver.check_can_wait)
+        run(self._updates.submit(data, request_id, timeout, future))
         return self._submissions.track(future)
-
-    def flush(self, timeout: float | None = None) -> None:
-        """Wait for the updates that `submit_update` and ``submit`` have accepted before this call, in any thread.
-
-        A ``with`` block that ends without an exception also flushes, but gives up if no update finishes for 10 seconds.
-
-        Args:
-            timeout: The time limit in seconds, or None for no limit.
-
-        Raises:
-            ZmqRaftError: An update has failed, and nobody has retrieved the error from its future. If several have
-                failed, one error stands for all. It is raised only once. A cancellation is not a failure.
-            RequestTimeoutError: The timeout expired. The updates continue.
-            RuntimeError: The caller is a callback, or a signal handler that has waited for 3 seconds.
-        """
-        self._driver.check_can_wait()
-        self._submissions.flush_blocking(timeout)
-
-    def request_updates(
-        self,
-        updates: Iterable[Bytes | tuple[bytes | None, Bytes]],
-        in_flight: int = 1024,
-        *,
-        timeout: float | None = None,
-    ) -> UpdatesStream:
-        """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
-
-        Iterate over the result to its end, because only the iteration sends the updates.
-
-        ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. While
-        ``updates`` blocks, no indexes are returned; use `submit_update` for a slow producer. After a failover, the
-        updates in flight are retried with the same ids.
-
-        Under a zmqraft leader, the log receives a prefix of ``updates``, in order and without gaps.
-
-        If an update fails (see `request_update`) or ``updates`` raises, the iterator stops sending, yields the indexes
-        of all earlier updates, and then raises the error. The committed prefix may be longer, because of updates that
-        were already sent. The same applies if you close the iterator early. Pass your own request ids to make retries
-        safe.
-
-        Args:
-            updates: Payloads, or ``(request_id, payload)`` pairs.
-            in_flight: The maximum number of these updates in flight.
-            timeout: The time limit of each update in seconds. Defaults to the ``timeout`` option of the client.
-
-        Returns:
-            An iterator over the log indexes, in the order of ``updates``.
-
-        Raises:
-            ConfigurationError: ``in_flight`` or ``timeout`` is not positive.
-            ClosedError: The client is closed.
-        """
-        source = streams.UpdateInput(iter(updates))
-        return UpdatesStream(self._stream_updates(source, in_flight, timeout))
 
     @overload
     def request_entries(
@@ -649,7 +578,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             A future of the result. It fails with the errors of `apply`.
         """
-        future: Future[bytes | None] = run(self._applies.submit(data, request_id, timeout))
+        future = SubmittedFuture(self._submissions, self._driver.check_can_wait)
+        run(self._applies.submit(data, request_id, timeout, future))
         return self._submissions.track(future)
 
     def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
@@ -698,6 +628,96 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             ClosedError: The client is closed.
         """
         return run(self._transfer_leadership(peer_id, timeout))
+
+
+class ZmqRaftProducer(ProducerBase):
+    """Appends a sequence of updates to the log: in order, once, and without gaps.
+
+    This is the fastest way to write. If its ``with`` block ends normally, every update is in the log::
+
+        with ZmqRaftProducer.from_config("cluster.yaml") as producer:
+            for line in file:
+                producer.send(line)
+
+    An accepted update has no deadline, and waits out elections, outages and a full disk. The producer fails if the
+    leader refuses an update for good, a request id expires, the cluster is replaced, or `close` gives up. It logs the
+    failure, and from then on every call raises `~zmqraft.errors.ProducerError`.
+
+    It reports commits, and not the results or errors of a state machine. A zmq-raft leader promises no order. Threads
+    may share a producer, but it cannot be used after a fork. In a signal handler, a wait that has no timeout gets one
+    of 10 seconds.
+
+    Args:
+        urls: One or more peers, as for `ZmqRaftClient`.
+        options: Client options. ``timeout`` limits only the waits of `send`, `flush` and `close`, and ``idle_timeout``
+            has no effect.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret``. They override ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+    """
+
+    def send(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> None:
+        """Accept an update, and send it in the background.
+
+        This waits only while ``in_flight_max`` updates or 64 MiB are pending. If it raises one of the errors below, it
+        has not accepted the update. After KeyboardInterrupt, it may have.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The idempotency id; see `ZmqRaftClient.request_update`.
+            timeout: The longest wait for capacity, in seconds. Defaults to the ``timeout`` option.
+
+        Raises:
+            ProducerError: The producer has failed.
+            RequestTimeoutError: The timeout expired. The producer continues.
+            LocalProtocolError: ``data`` is empty or larger than ``data_size_max``, or the id is invalid. The producer
+                continues.
+            ClosedError: The producer is closed, or belongs to another process.
+        """
+        update = self._new_update(data, request_id, timeout)
+        if not self._try_put(update):
+            run(self._put(next(self._pipeline.numbers), update, timeout))
+
+    def flush(self, timeout: float | None = None) -> int:
+        """Wait until all updates that any thread has sent before this call are committed.
+
+        Args:
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option.
+
+        Returns:
+            The highest log index of this producer's confirmed updates, or 0 if there are none.
+
+        Raises:
+            ProducerError: The producer has failed.
+            RequestTimeoutError: The timeout expired. The updates continue, so you can flush again.
+            ClosedError: The producer belongs to another process.
+        """
+        return run(self._flush(timeout))
+
+    def close(self, timeout: float | None = None) -> None:
+        """Wait for the pending updates, and close the producer in any case.
+
+        Args:
+            timeout: The time limit in seconds, which may be 0. Defaults to the ``timeout`` option.
+
+        Raises:
+            ProducerError: Updates are unconfirmed, because the timeout expired or the producer has failed.
+            ClosedError: The producer belongs to another process.
+        """
+        run(self._close(timeout))
+
+    def _new_signal(self) -> Signal:
+        return self._driver.new_signal()
+
+    def _can_wait(self) -> bool:
+        return self._driver.can_wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        run(self._exit(error))
 
 
 class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from zmqraft.asyncio.peer import for_threaded_peer
-from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.client import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.client.arguments import check_timeout
 from zmqraft.client.io.requester import open_requesters
 from zmqraft.client.session.session import ClientSession
 from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings
 from zmqraft.config.settings import Settings
-from zmqraft.errors import ClosedError, ConfigurationError, PeerFailedError
+from zmqraft.errors import ClosedError, ConfigurationError, PeerFailedError, ProducerError
 from zmqraft.protocol.results import encode_for_digest, to_outcomes
 from zmqraft.server.host.results import ResultCache
 from zmqraft.server.monitor.source import catch_up_error
@@ -173,6 +173,17 @@ class LocalCluster:
         client = ZmqRaftClient.from_config(self.config, timeout=self._timeout)
         self._clients.callback(client.close)  # No flush, because a test may end without a quorum.
         return client
+
+    def producer(self, **keywords: Any) -> ZmqRaftProducer:
+        """Return a new producer. When the cluster ends, it abandons the pending updates without waiting or raising.
+
+        Args:
+            **keywords: As for `~zmqraft.ZmqRaftProducer`, such as ``in_flight_max``.
+        """
+        keywords.setdefault("timeout", self._timeout)
+        producer = ZmqRaftProducer.from_config(self.config, **keywords)
+        self._clients.callback(_abandon, producer)
+        return producer
 
     def subscriber(self, **keywords: Any) -> ZmqRaftSubscriber:
         """Return a new subscriber, which the cluster closes.
@@ -348,6 +359,11 @@ class LocalCluster:
         for peer_id, ranges in alarms:
             if ranges:
                 raise AssertionError(f"the replicas have diverged: {peer_id} has an alarm about {ranges}")
+
+
+def _abandon(producer: ZmqRaftProducer) -> None:
+    with contextlib.suppress(ProducerError):
+        producer.close(timeout=0)
 
 
 def _members_among(peers: Iterable[ZmqRaft]) -> list[ZmqRaft]:

@@ -91,6 +91,20 @@ def test_rejected_batch_keeps_its_place(driver: Driver) -> None:
     assert summary(driver.read()) == [(b"a", 0, 3), (b"b", 3, 4), (b"c", 4, 5)]
 
 
+def test_refusals_do_not_widen_the_window(driver: Driver) -> None:
+    for _ in range(30):
+        start(driver, *[b"a"] * 30)
+    messages = connect(driver)
+    for message in messages:  # The list grows.
+        if message.type == UPDATES and ticket_of(message).previous:
+            decline(driver, message, last_taken=0)
+        else:
+            driver.reply(message, Protocols.UPDATES, False)
+        messages += driver.read()
+    assert driver.session.request_count == 0
+    assert sum(message.type == UPDATES for message in messages) < 4 * 30
+
+
 def test_update_above_the_leaders_limit_fails_alone(driver: Driver) -> None:
     large = start(driver, bytes(101))
     start(driver, bytes(100))

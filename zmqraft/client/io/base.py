@@ -22,15 +22,13 @@ from zmqraft.client.arguments import (
     ClientKeywords,
     ClientOptions,
     Urls,
-    check_count,
     check_integer,
     parse_urls,
 )
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.requester import CallQueue, Requester, new_session
-from zmqraft.client.io.streams import ChunkT, EntriesStream, EntryReader, UpdateInput, UpdatesStream
+from zmqraft.client.io.streams import ChunkT, EntriesStream, EntryReader
 from zmqraft.client.io.submissions import Submissions
-from zmqraft.client.io.updates import Update
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.calls import apply_request, query_request
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, Snapshots, item_size
@@ -60,7 +58,6 @@ from zmqraft.errors import (
     RequestTimeoutError,
 )
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
-from zmqraft.protocol.frames import encode_request_id
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.url import parse_url
 
@@ -236,20 +233,6 @@ class LogClientBase:
             )
         return cast(str, info.leader_id)
 
-    def _stream_updates(self, source: UpdateInput, in_flight: int, timeout: float | None) -> UpdatesStream:
-        check_count("in_flight", in_flight)
-        requester = self._requester
-        requester.deadline(timeout)  # Report an invalid timeout now. Each update gets its own deadline later.
-        if self.closed:
-            raise ClosedError("the client is closed")
-
-        def make_update(request_id: bytes | None, data: object) -> Update:
-            content = requester.checked(data, "update")
-            request_id = encode_request_id(request_id) if request_id else None
-            return request_id, content, requester.deadline(timeout), None
-
-        return UpdatesStream(self._driver, self._session, self._limit, source, make_update, in_flight)
-
     def _stream_entries(
         self,
         previous_index: int,
@@ -277,14 +260,12 @@ class LogClientBase:
         return f"<{type(self).__name__} {state}>"
 
 
-class ClusterClientBase(LogClientBase):
-    """Base class of the blocking and asyncio `ZmqRaftClient`."""
-
-    _follows_leader = True
+class ClusterConstructors:
+    """The alternative constructors of clients, producers and subscribers."""
 
     @classmethod
     def from_config(cls, path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **keywords: Any) -> Self:
-        """Create a client or subscriber from the configuration file of the cluster.
+        """Create a client, producer or subscriber from the configuration file of the cluster.
 
         Args:
             path: A YAML, JSON, HJSON or TOML file, such as the one that ``zmqraft init`` writes.
@@ -293,7 +274,7 @@ class ClusterClientBase(LogClientBase):
                 file ``admin`` in the key directory, or else the key of a local peer.
 
         Returns:
-            A client that has the addresses and the credentials of that file.
+            An instance that has the addresses and the credentials of that file.
 
         Raises:
             ConfigurationError: The file is unreadable or invalid, or its parser is not installed.
@@ -302,13 +283,13 @@ class ClusterClientBase(LogClientBase):
 
     @classmethod
     def from_env(cls, **keywords: Any) -> Self:
-        """Create a client or subscriber from the environment variables of `zmqraft.Client.from_env`.
+        """Create a client, producer or subscriber from the environment variables of `zmqraft.Client.from_env`.
 
         Args:
             **keywords: As for the constructor.
 
         Returns:
-            A client that has the addresses and the credentials of those variables.
+            An instance that has the addresses and the credentials of those variables.
 
         Raises:
             ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
@@ -319,7 +300,14 @@ class ClusterClientBase(LogClientBase):
     def _from_settings(cls, loaded: ClientSettings, keywords: dict[str, Any]) -> Self:
         arguments = client_arguments(loaded, keywords.pop("keys", None)) | keywords
         urls = arguments.pop("peers")
-        return cls(urls, **arguments)
+        constructor: Callable[..., Self] = cls
+        return constructor(urls, **arguments)
+
+
+class ClusterClientBase(ClusterConstructors, LogClientBase):
+    """Base class of the blocking and asyncio `ZmqRaftClient`."""
+
+    _follows_leader = True
 
     @property
     def leader_url(self) -> str | None:

@@ -74,6 +74,8 @@ class Driver(ABC):
         self.poll_connections: list[ZmqSocketBase] = []
         #: Whether the DEALER's send queue is full.
         self.blocked = False
+        #: Called in the driver's thread with the reason for its end, just before the pending requests fail.
+        self.on_end: Callable[[ClosedError], None] = lambda _: None
         self._session = session
         self._feed: Feed | None = None
         self._options = options
@@ -316,6 +318,7 @@ class Driver(ABC):
 
     def _end(self, error: ClosedError) -> None:
         """Close the session and the feed with ``error``."""
+        self.on_end(error)
         self._session.close(error)
         if self._feed is not None:
             self._feed.close(error)

@@ -45,17 +45,36 @@ async def end_block(error: BaseException | None, wait: Wait) -> None:
 
 
 async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | None) -> None:
-    if error is not None and _is_interrupt(error):
+    reason = _exit_behind(error) or error
+    if reason is not None and _is_interrupt(reason):
         return
     try:
         failure = await wait(limit_s)
-    except (Exception, SystemExit) as interruption:
+    except GeneratorExit:
+        raise  # A coroutine that is being destroyed cannot wait.
+    except BaseException as interruption:
         # A second interruption ends the wait, but must not hide a loss.
         if limit_s != 0:
             await _end_block(interruption, wait, EXIT_WAIT_S if limit_s is None else 0)
         raise
-    if failure is not None and _means_success(error):
+    if failure is None:
+        return
+    if error is None or _means_success(error):
         raise failure
+    if _means_success(reason):
+        raise SystemExit(str(failure)) from failure  # `asyncio.run` would only log any other exception.
+    if str(error) != str(failure):
+        error.add_note(f"At the end of the `with` block: {failure}")
+
+
+def _exit_behind(error: BaseException | None) -> SystemExit | None:
+    """Return the ``sys.exit()`` of a signal handler or another task, if `asyncio.run` cancels this task for that."""
+    asyncio = sys.modules.get("asyncio")
+    while asyncio is not None and isinstance(error, asyncio.CancelledError):
+        error = error.__context__
+        if isinstance(error, SystemExit):
+            return error
+    return None
 
 
 def _is_interrupt(error: BaseException) -> bool:
@@ -66,7 +85,7 @@ def _is_interrupt(error: BaseException) -> bool:
 
 
 def _means_success(error: BaseException | None) -> bool:
-    return error is None or (isinstance(error, SystemExit) and error.code in (None, 0))
+    return isinstance(error, SystemExit) and error.code in (None, 0)
 
 
 def warn_at_exit(writer: Writer) -> None:

@@ -347,6 +347,7 @@ class IoThread(Driver):
         return time.monotonic()
 
     def check(self) -> None:
+        check_process(self._process_id, "client")
         check_interpreter()
 
     def can_wait(self) -> bool:

@@ -9,36 +9,60 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import threading
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress, groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_urls
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.io.updates import Batch, RequestFactory, Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
+from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError, LocalProtocolError, attach_request_id, copy_for_call
 from zmqraft.protocol.frames import encode_request_id
 
 #: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
 _MEMBERS_INTERVAL_S: Final = 10.0
 #: The maximum total size of the updates in flight, in bytes.
-_IN_FLIGHT_SIZE_MAX: Final = 64 * 1024 * 1024
+IN_FLIGHT_SIZE_MAX: Final = 64 * 1024 * 1024
 #: The bytes that a seat reserves. Every queued call counts as at least this size until its batch is formed.
 _SEAT_SIZE: Final = 1024
+#: Maximum data size of a batch, in bytes. A single update may be larger.
+BATCH_SIZE_MAX = 256 * 1024
+#: Maximum spread of the deadlines within a batch, in seconds. The batch uses the latest deadline.
+_DEADLINE_SPREAD_S = 0.01
+
+#: A queued update: (request id or None, data, deadline, the caller's future). It is a plain tuple, because
+#: creating an object for each update would be slower.
+Update: TypeAlias = "tuple[bytes | None, bytes, float, Any]"
+#: Updates that share a request: (their request ids or None, their data, their futures, the deadline).
+Batch: TypeAlias = tuple[Sequence[bytes | None], Sequence[bytes], Sequence[Any], float]
+#: Returns the request for a batch. It receives the caller's request id, or None, and the data of each item.
+RequestFactory: TypeAlias = Callable[[Sequence[bytes | None], Sequence[bytes]], Request]
 
 #: Replaces the references of a finished call. Its caller may retain the future, which must not keep the client alive.
 _RELEASED: Final[Any] = None
 
 _owner_of: Final = attrgetter("owner")
 _requesters: Final[weakref.WeakValueDictionary[int, Requester]] = weakref.WeakValueDictionary()
+_queues: Final[weakref.WeakSet[CallQueue]] = weakref.WeakSet()
+
+
+def _revoke_seats() -> None:
+    """Make each call of a forked child reach `Driver.check`, which a call with a seat skips."""
+    for queue in _queues:
+        queue._seats.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_revoke_seats)
 
 
 def open_requesters() -> list[Requester]:
@@ -72,7 +96,7 @@ class Requester:
         self.session = session
         self.driver = driver
         self.options = options
-        self.limit = InFlightLimit(driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
+        self.limit = InFlightLimit(driver, options.in_flight_max, IN_FLIGHT_SIZE_MAX)
         self.is_closed = False
         self._name = name
         _requesters[id(self)] = self
@@ -118,8 +142,8 @@ class Requester:
             self.driver.close_dropped(self._name)
 
 
-class CallQueue(UpdateQueue):
-    """Batches the calls of one kind, and returns a future for each.
+class CallQueue:
+    """Batches the calls of one kind, and returns a future for each. See docs/protocol.md, "Batched updates".
 
     While calls are queued, the queue holds *seats*: capacity that it has reserved for further small calls. Taking a
     seat and joining the queue are one step each, so they need no lock, and a signal handler can call in between.
@@ -134,7 +158,15 @@ class CallQueue(UpdateQueue):
     def __init__(
         self, requester: Requester, new_request: RequestFactory, item_name: str = "update", *, needs_leader: bool = True
     ) -> None:
-        super().__init__(requester.driver)
+        self.driver = requester.driver
+        self.queued: deque[Update] = deque()
+        # `_send_count` counts the runs of `send_queued`. `put` copies that count to `_scheduled_at_count` after it has
+        # scheduled a run, so a run is pending while the two are equal.
+        #
+        # A boolean flag would not work, because it would have to be set before the run is scheduled. A signal handler
+        # could interrupt `put` between these two steps, see the flag, and wait forever for its own update.
+        self._send_count = 0
+        self._scheduled_at_count = -1
         self._requester = requester
         self._new_request = new_request
         self._item_name = item_name
@@ -145,6 +177,7 @@ class CallQueue(UpdateQueue):
         self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
         # The last ``timeout`` argument that was validated, and the seconds that it stands for.
         self._valid_timeout: tuple[float | None, float] = (None, requester.options.timeout or math.inf)
+        _queues.add(self)
 
     def sibling(self, new_request: RequestFactory) -> CallQueue:
         """Return a queue for another kind of update. The calls of both queues are sent in one common order."""
@@ -225,6 +258,27 @@ class CallQueue(UpdateQueue):
             future.cancel()
             raise
 
+    def put(self, update: Update) -> None:
+        """Queue an update. Thread-safe. Raises ClosedError."""
+        # Append before reading the count. `send_queued` increments the count before it drains the queue, so either a
+        # pending run finds this update, or this call sees the new count and schedules another run.
+        self.queued.append(update)
+        count = self._send_count
+        if self._scheduled_at_count == count:
+            # A run is already pending. If a batch is full, there is no reason to wait for it.
+            if len(self.queued) == UPDATES_MAX:
+                self.driver.flush_early()
+            return
+        try:
+            self.driver.call_soon(self.send_queued)
+        except ClosedError:
+            try:
+                self.queued.remove(update)
+            except ValueError:
+                return  # The driver has taken the update meanwhile, and reports whether it was sent.
+            raise
+        self._scheduled_at_count = count
+
     def _put_first_blocked(self) -> None:
         future, update = next(iter(self._blocked.items()))
         self.put(update)  # If this raises ClosedError, the call stays blocked, so that its own task raises too.
@@ -233,7 +287,21 @@ class CallQueue(UpdateQueue):
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
     def send_queued(self, now: float) -> None:
-        super().send_queued(now)
+        """Send all queued updates."""
+        self._send_count += 1
+        while self.queued:
+            updates: list[Update] = []
+            # The queue can become empty at any time, because `put` takes its update back if the client is closed.
+            try:
+                for _ in range(min(len(self.queued), UPDATES_MAX)):
+                    updates.append(self.queued.popleft())
+            except IndexError:
+                pass
+            if updates:
+                self._send(updates, now)
+        self._release_seats()
+
+    def _release_seats(self) -> None:
         if not self._seats:
             return
         unused_count = 0
@@ -243,7 +311,19 @@ class CallQueue(UpdateQueue):
                 unused_count += 1
         self._requester.limit.release(unused_count * _SEAT_SIZE, unused_count)
 
+    def _send(self, updates: Sequence[Update], now: float) -> None:
+        """Send updates as one batch, or in halves if they are too large or their deadlines differ."""
+        own_ids, payloads, deadlines, futures = zip(*updates, strict=True)
+        deadline = max(deadlines)
+        half = len(updates) // 2
+        if half and (sum(map(len, payloads)) > BATCH_SIZE_MAX or deadline > min(deadlines) + _DEADLINE_SPREAD_S):
+            self._send(updates[:half], now)
+            self._send(updates[half:], now)
+        else:
+            self.start((own_ids, payloads, futures, deadline), now)
+
     def start(self, batch: Batch, now: float) -> None:
+        """Start the requests for a batch."""
         own_ids, payloads, futures, deadline = batch
         requester = self._requester
         sizes = [*map(len, payloads)]

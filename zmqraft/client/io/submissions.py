@@ -1,13 +1,11 @@
-"""Keeps submitted updates from being lost in silence. See docs/log-clients.md, "Ending a producer".
+"""Keeps submitted updates from being lost in silence. See docs/log-clients.md, "Shutting down".
 
-A producer often ignores the futures of ``submit``, so it would notice neither a failure, nor that it has closed its
+A caller often ignores the futures of ``submit``, so it would notice neither a failure, nor that it has closed its
 client too early. Only those futures are tracked. A call that waits for its own result never passes through here.
 """
 
 from __future__ import annotations
 
-import atexit
-import functools
 import itertools
 import math
 import os
@@ -15,41 +13,50 @@ import sys
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeVar, cast
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from zmqraft._logging import LOG_QUEUE, get_logger
-from zmqraft.client.arguments import deadline_after
+from zmqraft._logging import get_logger
 from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
 from zmqraft.client.io.io_thread import (
     HANDLER_WAIT_S,
     SIGNAL_CHECK_INTERVAL_S,
     RequestFuture,
     ThreadSignal,
-    check_process,
+    complete,
     in_signal_handler,
 )
+from zmqraft.client.io.requester import Requester
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import ClosedError, RequestTimeoutError
+from zmqraft.client.session.requests import LogInfo, LogInfoRequest
+from zmqraft.errors import ClosedError, CommandError, RequestTimeoutError, ResultForgottenError
 
 _log = get_logger("zmqraft.client")
 
-#: The end of a ``with`` block gives up if no update finishes for this many seconds.
-_EXIT_IDLE_TIMEOUT_S: Final = 10.0
+#: The end of a ``with`` block gives up after this many seconds without a leader that accepts updates.
+_OUTAGE_TIMEOUT_S: Final = 10.0
+#: The end of a ``with`` block logs what it waits for after this many seconds.
+_LONG_WAIT_S: Final = 15.0
 #: The minimum interval between warnings about errors that nobody has retrieved, in seconds.
 _WARNING_INTERVAL_S: Final = 10.0
-#: The number that all garbage-collected futures share, so that only one of their errors is kept.
-_DROPPED: Final = -1
+#: The number of a future before `Submissions.track`.
+UNTRACKED: Final = -1
+#: The number that the garbage-collected futures of lost updates share, so that only one of their errors is kept.
+_DROPPED_LOST: Final = -2
+#: The same for updates that are committed despite their error.
+_DROPPED_COMMITTED: Final = -3
 
-_T = TypeVar("_T")
+_SubmittedT = TypeVar("_SubmittedT", bound="Submitted")
 
-_instances: Final[weakref.WeakValueDictionary[int, Submissions]] = weakref.WeakValueDictionary()
+#: Returns, without blocking, whether a leader has shown since the last call that it accepts updates.
+HasLeader: TypeAlias = Callable[[], bool]
 
 
 class Submitted(Protocol):
     """A future that calls `Submissions.on_done` and `Submissions.on_retrieve`."""
 
-    submissions: Submissions
-    #: The position of the update among those of `submissions`.
+    #: The position of the update among those of its client or peer.
     number: int
     #: Whether the application has seen the error.
     is_retrieved: bool
@@ -64,31 +71,85 @@ class Submitted(Protocol):
 class SubmittedFuture(RequestFuture[Any]):
     """The `Submitted` future of a blocking client or peer."""
 
-    submissions: Submissions
-    number: int
+    number = UNTRACKED
     is_retrieved = False
+    _failure: BaseException | None = None
+
+    def __init__(self, submissions: Submissions, guard: Callable[[], None] | None = None) -> None:
+        super().__init__()
+        self._submissions = submissions
+        self.guard = guard
 
     def peek_error(self) -> BaseException | None:
-        # The public methods would take the future's lock, twice for each update.
-        return self._exception
+        # `exception` would take the future's lock for each update.
+        return None if self._failure is None or self.cancelled() else self._failure
 
     def result(self, timeout: float | None = None) -> Any:
         try:
             return super().result(timeout)
         except BaseException as error:
             if error is self.peek_error():  # Otherwise, only the wait has failed.
-                self.submissions.on_retrieve(self)
+                self._submissions.on_retrieve(self)
             raise
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         error = super().exception(timeout)
-        self.submissions.on_retrieve(self)
+        self._submissions.on_retrieve(self)
         return error
 
-    def _invoke_callbacks(self) -> None:
-        # A callback of ours would end a flush before the application's callbacks, which may retrieve the error.
-        super()._invoke_callbacks()  # type: ignore[misc]
-        self.submissions.on_done(self)
+    def set_result(self, result: Any = None, error: BaseException | None = None) -> None:
+        self._failure = error
+        complete(self, result, error)
+        # A callback of ours would end the block before the application's callbacks, which may retrieve the error.
+        self._submissions.on_done(self)
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        self.set_result(error=exception)
+
+    def cancel(self) -> bool:
+        if is_cancelled := super().cancel():
+            self._submissions.on_done(self)
+        return is_cancelled
+
+
+class LeaderCheck:
+    """Tells a slow state machine from an outage, by asking the leader whether its log gets committed.
+
+    The replies to updates cannot show that, because a leader without a quorum also replies "accepted".
+    """
+
+    def __init__(self, requester: Requester) -> None:
+        self._requester = requester
+        self._is_asking = False
+        self._is_confirmed = False
+        self._commit_index = math.inf
+
+    def poll(self) -> bool:
+        """See `HasLeader`."""
+        if self._is_asking:
+            return False
+        was_confirmed = self._is_confirmed
+        self._is_confirmed = False
+        self._is_asking = True
+        self._requester.driver.post(self._ask)
+        return was_confirmed
+
+    # --- in the driver's thread -------------------------------------------------------------------------------------
+
+    def _ask(self, now: float) -> None:
+        session = self._requester.session
+        request = LogInfoRequest(session.secret)
+        request.sink = self
+        session.start(request, now)
+
+    def set_result(self, info: LogInfo, /) -> None:
+        is_committing = info.commit_index == info.last_index or info.commit_index > self._commit_index
+        self._commit_index = info.commit_index
+        self._is_confirmed = info.is_leader and is_committing
+        self._is_asking = False
+
+    def set_exception(self, _exception: BaseException, /) -> None:
+        self._is_asking = False
 
 
 class Submissions:
@@ -107,25 +168,20 @@ class Submissions:
         self._pending: dict[int, Submitted] = {}
         # The errors that nobody has retrieved, by the number of their update.
         self._errors: dict[int, BaseException] = {}
-        # The number of the update for which each flush waits.
-        self._flushes: dict[Signal, int] = {}
+        # The number of the update for which the end of each block waits.
+        self._waits: dict[Signal, int] = {}
         # How many dropped errors have had no warning, because of the rate limit.
         self._unreported_count = 0
         self._next_warning_at = -math.inf
         self._is_closed = False
-        _instances[id(self)] = self
-        _watch_worker_exit(self._process_id)
+        warn_at_exit(self)
 
-    def track(self, future: _T, future_type: type[Submitted] = SubmittedFuture) -> _T:
-        """Turn a new future into its subclass ``future_type``, and return it. It may finish at any time."""
-        submitted = cast(Submitted, future)
-        submitted.submissions = self
-        submitted.number = next(self._numbers)
-        # Changing the class here keeps all tracking out of the path that `submit` shares with `apply`.
-        submitted.__class__ = future_type
-        self._pending[submitted.number] = submitted
-        if submitted.done():
-            self.on_done(submitted)
+    def track(self, future: _SubmittedT) -> _SubmittedT:
+        """Track the future of a queued update, and return it. It may finish at any time."""
+        future.number = next(self._numbers)
+        self._pending[future.number] = future
+        if future.done():
+            self.on_done(future)
         return future
 
     def on_done(self, future: Submitted) -> None:
@@ -140,8 +196,8 @@ class Submissions:
                 self._errors.pop(number, None)
             weakref.finalize(future, self._on_drop, number)
         self._pending.pop(number, None)
-        if self._flushes:
-            for signal, awaited in self._flushes.copy().items():
+        if self._waits:
+            for signal, awaited in self._waits.copy().items():
                 if awaited == number:
                     signal.set()
 
@@ -154,8 +210,8 @@ class Submissions:
         error = self._errors.get(number)
         if error is None or self._is_forked():
             return
-        # Add before removing, so that a concurrent flush cannot miss the error.
-        self._errors.setdefault(_DROPPED, error)
+        # Add before removing, so that a block that is ending cannot miss the error.
+        self._errors.setdefault(_DROPPED_COMMITTED if _is_committed(error) else _DROPPED_LOST, error)
         self._errors.pop(number, None)
         if self._is_closed and isinstance(error, ClosedError):
             return  # The warning of `close` has counted it.
@@ -172,62 +228,70 @@ class Submissions:
             self._unreported_count -= count
             _log.warning("%d more submitted update(s) have failed, and nobody has retrieved their errors", count)
 
-    def flush_blocking(self, timeout: float | None = None, *, is_exit: bool = False) -> None:
-        """Run `flush` in a thread that may block."""
+    def end_block_in_thread(self, error: BaseException | None, has_leader: HasLeader) -> None:
+        """Run `end_block` in a thread that may block."""
         signal = ThreadSignal(check_can_wait=lambda: None)
-        run(self.flush(signal, time.monotonic, timeout, is_exit=is_exit))
+        run(self.end_block(error, has_leader, signal, time.monotonic))
 
-    async def flush(self, signal: Signal, now: Callable[[], float], timeout: float | None, *, is_exit: bool) -> None:
-        """Wait for the updates that are pending now, and raise an error that nobody has retrieved, if any.
+    async def end_block(
+        self, error: BaseException | None, has_leader: HasLeader, signal: Signal, now: Callable[[], float]
+    ) -> None:
+        """Wait for the pending updates, by the rules of `zmqraft.client.io.endings.end_block`.
 
         Args:
+            error: The exception that has ended the ``with`` block, if any.
+            has_leader: Is polled while no update finishes.
             signal: A new signal for the caller.
             now: The clock of that signal.
-            timeout: The time limit in seconds, or None for no limit.
-            is_exit: Whether a ``with`` block is ending, which must not hang.
         """
-        if is_exit and (self._is_forked() or sys.is_finalizing()):
+        if self._is_forked() or sys.is_finalizing():
             return
-        check_process(self._process_id, self._owner_name)
-        deadline = deadline_after(timeout, now())
         end = next(self._numbers)
         try:
-            await self._wait(end, signal, now, deadline, _EXIT_IDLE_TIMEOUT_S if is_exit else math.inf)
+            await end_block(error, partial(self._wait, end, has_leader, signal, now))
+        except Exception as raised:
+            if raised in self._errors.copy().values():
+                raised.add_note("This is the error of an update that was submitted earlier. Others may have failed.")
+                self._errors.clear()
+            raise
         finally:
-            self._flushes.pop(signal, None)
-        self._raise_unretrieved(end)
+            self._waits.pop(signal, None)
 
     async def _wait(
-        self, end: int, signal: Signal, now: Callable[[], float], deadline: float, idle_timeout_s: float
-    ) -> None:
-        """Wait until no update with a number below ``end`` is pending."""
+        self, end: int, has_leader: HasLeader, signal: Signal, now: Callable[[], float], limit_s: float | None
+    ) -> BaseException | None:
+        """Wait until no update is pending, and return the block's error, if any. Its own updates precede ``end``."""
+        deadline = math.inf if limit_s is None else now() + limit_s
         handler_deadline = now() + HANDLER_WAIT_S
+        warn_at = now() + _LONG_WAIT_S
         # This counts waits instead of reading the clock, so that a pause of this process is not taken for an outage.
-        idle_s = 0.0
-        previous_count = 0
-        while numbers := [number for number in self._pending.copy() if number < end]:
-            if len(numbers) != previous_count:
-                previous_count = len(numbers)
-                idle_s = 0.0
+        outage_s = 0.0
+        oldest = UNTRACKED
+        while numbers := [*self._pending.copy()]:
+            if min(numbers) > end:
+                # Callbacks or other threads have submitted these during the wait, and might never stop.
+                deadline = min(deadline, now() + EXIT_WAIT_S)
+            if numbers[0] != oldest or has_leader():
+                outage_s = 0.0
+            oldest = numbers[0]
             problem = f"{len(numbers)} submitted update(s) are pending, and may or may not be committed"
+            advice = "To wait longer, wait for their futures inside the `with` block"
             if now() >= deadline:
-                raise RequestTimeoutError(f"flush() timed out: {problem}")
-            if idle_s >= idle_timeout_s:
-                raise RequestTimeoutError(
-                    f"{problem}: none has finished for {idle_timeout_s:g} s. To wait longer, call flush() before the "
-                    "`with` block ends"
-                )
+                return RequestTimeoutError(f"{problem}. {advice}")
+            if outage_s >= _OUTAGE_TIMEOUT_S:
+                return RequestTimeoutError(f"{problem}: no leader has accepted updates for {outage_s:g} s. {advice}")
             if now() > handler_deadline and in_signal_handler():
-                raise RuntimeError(
-                    f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s: {problem}. Call flush() after "
-                    "the handler returns"
-                )
+                return RuntimeError(f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s: {problem}")
+            if now() >= warn_at:
+                warn_at = math.inf
+                _log.warning("the end of a `with` block is waiting for %d update(s) to be applied", len(numbers))
             if not await self._wait_for(numbers[-1], signal, min(deadline, now() + SIGNAL_CHECK_INTERVAL_S)):
-                idle_s += SIGNAL_CHECK_INTERVAL_S
+                outage_s += SIGNAL_CHECK_INTERVAL_S
+        return self._worst_error()
 
     async def _wait_for(self, number: int, signal: Signal, deadline: float) -> bool:
         """Wait for one update. Return False at the deadline."""
-        self._flushes[signal] = number
+        self._waits[signal] = number
         future = self._pending.get(number)
         if future is None:
             return True
@@ -238,15 +302,10 @@ class Submissions:
             self.on_done(future)  # A KeyboardInterrupt in `track` or in a cancellation has skipped this call.
         return False
 
-    def _raise_unretrieved(self, end: int) -> None:
-        """Raise the first error of the updates below ``end``. It stands for the others, which are discarded."""
-        numbers = sorted(number for number in self._errors.copy() if number < end)
-        errors = [self._errors.pop(number, None) for number in numbers]
-        errors.append(self._errors.pop(_DROPPED, None))  # One of those futures may have been dropped meanwhile.
-        for error in errors:
-            if error is not None:
-                error.add_note("This is the error of an update that was submitted earlier. Others may have failed too.")
-                raise error
+    def _worst_error(self) -> BaseException | None:
+        """Return the first error that nobody has retrieved. A lost update comes before a committed one."""
+        errors = [error for _, error in sorted(self._errors.copy().items())]
+        return min(errors, key=_is_committed, default=None)
 
     def close(self) -> None:
         """Warn of the pending updates, which the owner is about to abandon. Idempotent."""
@@ -258,10 +317,12 @@ class Submissions:
         self._is_closed = True
         if count := sum(not future.done() for future in self._pending.copy().values()):
             _log.warning(
-                "the %s stops with %d submitted update(s) pending, which may be lost; call flush() first",
+                "the %s stops with %d submitted update(s) pending, which may be lost; wait for their futures first",
                 self._owner_name,
                 count,
             )
+
+    on_exit = close
 
     def _is_forked(self) -> bool:
         """Return whether this is a copy in a child process. The updates then belong to the parent."""
@@ -271,21 +332,6 @@ class Submissions:
         self.close()  # An asyncio client can be collected with pending updates, once its event loop has ended.
 
 
-@functools.cache
-def _watch_worker_exit(_process_id: int) -> None:
-    """Once per process, arrange for the warning in a forked worker of `multiprocessing`, which skips `atexit`."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is not None and multiprocessing.parent_process() is not None:
-        multiprocessing.util.Finalize(None, _warn_in_worker, exitpriority=0)
-
-
-def _warn_in_worker() -> None:
-    _warn_at_exit()
-    LOG_QUEUE.flush()
-
-
-@atexit.register
-def _warn_at_exit() -> None:
-    for reference in _instances.valuerefs():
-        if (submissions := reference()) is not None:
-            submissions.close()
+def _is_committed(error: BaseException) -> bool:
+    """Return whether the error of an update proves that it is in the log."""
+    return isinstance(error, (CommandError, ResultForgottenError))

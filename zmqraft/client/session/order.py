@@ -66,6 +66,13 @@ class UpdateOrder:
         else:
             self._window = math.inf
 
+    def on_refusal(self) -> None:
+        """Shrink the window after the `remove` of a refused update, which has widened it.
+
+        More refusals are likely, and each refused batch wastes all messages behind it.
+        """
+        self._window = max(self._window - 2, 1)
+
     def rewind(self, first_number: int) -> list[UpdateRequest]:
         """Mark the requests from the ticket ``first_number`` on as unsent, and return them."""
         requests = []
@@ -84,9 +91,9 @@ class UpdateOrder:
         if declined_number == self._leading_number:
             self.pause(now)
 
-    def pause(self, now: float) -> None:
+    def pause(self, now: float, seconds: float = _PAUSE_S) -> None:
         """Send nothing for a moment."""
-        self._resume_at = now + _PAUSE_S
+        self._resume_at = now + seconds
 
     def split(self, batch: UpdateRequest, parts: Sequence[UpdateRequest]) -> None:
         """Put single updates in the place of their unsent batch. A part that has an earlier place keeps that."""

@@ -55,6 +55,8 @@ from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
     ConfigurationError,
+    DiskFullError,
+    HistoryLostError,
     LocalProtocolError,
     NotLeaderError,
     NotSupportedError,
@@ -81,6 +83,9 @@ _REFUSAL_FRAMES = 3
 _UNSENT_ID_AGE_MAX_S = 2.0
 #: The same while the socket accepts no messages. It is longer, because that renewal repeats, and restarts RPC timeouts.
 _BLOCKED_ID_AGE_MAX_S = 10.0
+#: Seconds between a producer's attempts while the disk is full.
+_DISK_FULL_PAUSE_S = 0.2
+_REPLACED = "the cluster was restored or recreated, so its log may also lack updates that were confirmed"
 #: The error to raise for each marker of a refusal.
 _REFUSALS = {DENIED: AccessDeniedError, UNSUPPORTED: NotSupportedError}
 
@@ -199,6 +204,11 @@ class ClientSession:
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
         #: If the owner clears this before the first request, all requests wait for `allow_connecting`.
         self.may_connect = True
+        #: Whether the updates are a producer's. They wait for disk space, and fail if the cluster is replaced.
+        self.is_producer = False
+        #: The first update that the leader has refused for a lack of disk space, and that refusal.
+        self._blocked_update: UpdateRequest | None = None
+        self._disk_problem = ""
         self.closed = False
         self._close_error: Exception = ClosedError("the client is closed")
         #: Why the peer does not respond, if known. Included in timeout errors.
@@ -509,6 +519,8 @@ class ClientSession:
             problem = self._peers.explain()
             if problem:
                 return problem
+        if self._is_waiting_for_space:
+            return self._disk_problem
         return self.diagnose()
 
     def close(self, error: Exception | None = None) -> None:
@@ -523,8 +535,9 @@ class ClientSession:
         for request in list(self._requests.values()):
             duplicates = request.duplicates or []
             for item in [request, *duplicates]:
-                self.remove(item)
-                _fail_in_doubt(item, error)
+                if item.live:  # The sink of an earlier request may have cancelled it.
+                    self.remove(item)
+                    _fail_in_doubt(item, error)
 
     # --- reply handling, called by requests -------------------------------------------------------------------------
 
@@ -552,6 +565,27 @@ class ClientSession:
                 _fail_in_doubt(finished, error)
             else:
                 finished.sink.set_exception(error)
+        if isinstance(request, UpdateRequest):
+            self._order.on_refusal()
+
+    def on_disk_full(self, request: UpdateRequest, error: DiskFullError, now: float) -> None:
+        """Fail an update for which the cluster has no space. A producer retries it instead."""
+        if not self.is_producer:
+            self.fail(request, error)
+            return
+        if request not in self._order.sent:
+            return  # It already waits behind an earlier update.
+        if not self._is_waiting_for_space:
+            self._blocked_update = request
+            _log.warning("the producer waits for disk space: %s", error)
+        self._disk_problem = str(error)
+        self._rewind(self._order.sent[request])
+        self._order.halve_window()
+        self._order.pause(now, _DISK_FULL_PAUSE_S)
+
+    @property
+    def _is_waiting_for_space(self) -> bool:
+        return self._blocked_update is not None and self._blocked_update.live
 
     def on_not_leader(self, request: Request, leader_id: str | None, now: float) -> None:
         """Search for the leader, starting with ``leader_id``. A single-peer session fails the request instead."""
@@ -821,6 +855,8 @@ class ClientSession:
         if url is None:
             self._phase = _LinkPhase.PAUSED
             self._phase_deadline = now + self._grace_delay_s
+            if self.is_producer and self.is_cluster_gone:
+                self.fail_pending(HistoryLostError(_REPLACED))
         else:
             self._begin_probing(now)
 

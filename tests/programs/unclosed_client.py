@@ -12,9 +12,9 @@ for _ in range(3):
 if os.fork() == 0:
     with client:
         try:
-            client.flush()
+            client.submit_update(b"event")
         except ClosedError:
-            print("the child cannot flush")
+            print("the child cannot submit")
     print("the child has left the block")
 else:
     os.wait()

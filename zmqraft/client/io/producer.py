@@ -1,0 +1,484 @@
+"""A sequence of updates, of which the log gets a prefix. See docs/log-clients.md, "Producers".
+
+If a failure were reported only once, the next flush would succeed, although updates are lost. So the first failure
+ends a producer, and every later call reports it.
+
+`Pipeline` runs in the I/O thread, and `ProducerBase` waits for it. They share no lock, and a caller hands over an
+update with a single assignment. So neither KeyboardInterrupt nor a signal handler can find a step half done.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import math
+import os
+import sys
+import time
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias, Unpack
+
+from zmqraft._logging import get_logger
+from zmqraft.client.arguments import ClientKeywords, ClientOptions, Urls, check_timeout
+from zmqraft.client.io.base import ClusterConstructors
+from zmqraft.client.io.driver import Signal
+from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
+from zmqraft.client.io.io_thread import HANDLER_WAIT_S, IoThread, check_interpreter, check_process, in_signal_handler
+from zmqraft.client.io.requester import BATCH_SIZE_MAX, IN_FLIGHT_SIZE_MAX, Requester, new_session
+from zmqraft.client.session.requests import Request, update_request
+from zmqraft.constants import UPDATES_MAX
+from zmqraft.errors import ClosedError, ProducerError, RequestTimeoutError
+from zmqraft.protocol.frames import encode_request_id
+
+_log = get_logger("zmqraft.client")
+
+#: A full pipeline has at least this many batches, so that the producer and the leader work in parallel.
+_DEPTH_MIN: Final = 4
+
+#: (request id or None, data). It is a plain tuple, because creating an object for each update would be slower.
+Update: TypeAlias = tuple[bytes | None, bytes]
+#: Callers that wait, by the number of their call. The pipeline removes a caller when its wait is over.
+Waiters: TypeAlias = dict[int, Signal]
+
+
+class _Batch:
+    """Consecutive updates that share a request, and the sink of that request."""
+
+    __slots__ = ("_pipeline", "error", "last_index", "number", "request", "size", "updates")
+
+    def __init__(self, pipeline: Pipeline, request: Request, updates: Sequence[Update], number: int) -> None:
+        self.request = request
+        self.updates = updates
+        #: The number of the call that has sent the first update.
+        self.number = number
+        self.size = _size_of(updates)
+        #: The log index of the last update, or 0 until it is committed.
+        self.last_index = 0
+        self.error: BaseException | None = None
+        self._pipeline = pipeline
+        request.sink = self
+
+    def set_result(self, result: Any, /) -> None:
+        self.last_index = result[-1] if self.request.is_batch else result
+        self._pipeline.schedule()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self.error = exception
+        self._pipeline.on_error(self)
+
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
+        pairs = zip(requests, self.updates, strict=True)
+        parts = [_Batch(self._pipeline, request, [update], self.number) for request, update in pairs]
+        self._pipeline.replace(self, parts)
+        return requests
+
+    def to_resend(self) -> Sequence[Update]:
+        """Return the updates, with the ids that a peer may have seen."""
+        is_transmitted = self.request.known_ids is None
+        if not is_transmitted:
+            return self.updates
+        return [(used_id, data) for used_id, (_, data) in zip(self.request.request_ids, self.updates, strict=True)]
+
+
+class Pipeline:
+    """The updates of a producer, from their acceptance to their confirmation. It owns ``requester``.
+
+    It holds no reference to its producer, so it notices if the application drops that.
+    """
+
+    def __init__(self, requester: Requester) -> None:
+        #: Numbers the calls, so that a flush can tell which updates precede it.
+        self.numbers = itertools.count()
+        #: The updates that have no batch yet, by number. None keeps the place of a task that waits.
+        self.queued: dict[int, Update | None] = {}
+        #: The callers that wait for capacity.
+        self.senders: Waiters = {}
+        #: The callers that wait for all updates with lower numbers.
+        self.flushers: Waiters = {}
+        #: The callers that wait for `is_ended`.
+        self.closers: Waiters = {}
+        #: The highest log index in the confirmed prefix.
+        self.last_index = 0
+        #: Whether new calls of ``send`` are refused. The pipeline then ends as soon as it is empty.
+        self.is_sealed = False
+        #: Whether the unconfirmed updates are being collected, or have been.
+        self.is_ending = False
+        #: Whether `failure` and `last_index` are final.
+        self.is_ended = False
+        self.failure: ProducerError | None = None
+        self._requester = requester
+        self._session = requester.session
+        self._session.is_producer = True
+        self._count_max = requester.options.in_flight_max
+        self._batch_count_max = min(max(self._count_max // _DEPTH_MIN, 1), UPDATES_MAX)
+        self._process_id = os.getpid()
+        self._batches: list[_Batch] = []
+        # The totals of `_batches`.
+        self._started_count = 0
+        self._started_size = 0
+        # An estimate, because callers add to it without a lock. Each step corrects it.
+        self._queued_size = 0
+        # Whether nothing more may be transmitted.
+        self._is_stopped = False
+        # A step is pending while these are equal. `CallQueue` explains why a flag would not work.
+        self._step_count = 0
+        self._scheduled_at_count = -1
+        requester.driver.on_end = self._end
+
+    # --- in any thread ----------------------------------------------------------------------------------------------
+
+    @property
+    def pending_count(self) -> int:
+        """The number of updates that are not confirmed yet."""
+        return self._started_count + sum(map(bool, self.queued.copy().values()))
+
+    def has_capacity(self) -> bool:
+        """Return whether a caller may add an update. Concurrent callers can exceed the limits by one update each."""
+        count = len(self.queued) + self._started_count
+        return count < self._count_max and self._queued_size + self._started_size < IN_FLIGHT_SIZE_MAX
+
+    def put(self, number: int, update: Update) -> bool:
+        """Accept an update, and return True. Return False if it comes too late."""
+        has_place = number in self.queued
+        try:
+            self._queued_size += len(update[1])
+            self.queued[number] = update
+            # The I/O thread reads these flags before the queue. So either it finds the update, or this call sees a
+            # flag. If both happen, whoever removes the update decides.
+            is_late = self.is_ending if has_place else self.is_sealed
+            return not (is_late and self.queued.pop(number, None))
+        finally:
+            self.schedule()
+
+    @contextlib.contextmanager
+    def place(self) -> Iterator[int]:
+        """Yield the number for a later `put`, and hold back the updates of later calls until then.
+
+        This is only for tasks. A thread could be interrupted by a signal handler that waits for such a later update.
+        """
+        number = next(self.numbers)
+        try:
+            if not self.is_sealed:
+                self.queued[number] = None
+            yield number
+        finally:
+            if self.queued.get(number) is None:
+                self.queued.pop(number, None)
+                self.schedule()
+
+    def seal(self) -> None:
+        """Refuse further updates, and end once the others are confirmed."""
+        self.is_sealed = True
+        self.schedule()
+
+    def schedule(self) -> None:
+        """Make the I/O thread look at the queue and the waiters."""
+        count = self._step_count
+        if self._scheduled_at_count != count:
+            self._requester.driver.post(self._step)
+            self._scheduled_at_count = count
+
+    def on_exit(self) -> None:
+        """See `zmqraft.client.io.endings.Writer`."""
+        if os.getpid() != self._process_id or self.is_ended:
+            return
+        if count := self.pending_count:
+            _log.warning("the process exits with %d update(s) pending, which may be lost; close the producer", count)
+
+    # --- in the I/O thread ------------------------------------------------------------------------------------------
+
+    def replace(self, batch: _Batch, parts: list[_Batch]) -> None:
+        """Put single updates in the place of their batch."""
+        position = self._batches.index(batch)
+        self._batches[position : position + 1] = parts
+
+    def on_error(self, batch: _Batch) -> None:
+        """Stop sending. The earlier updates continue, so that the failed one is the first that is unconfirmed."""
+        self._is_stopped = True
+        self._cancel_after(batch)
+        self.schedule()
+
+    def _cancel_after(self, batch: _Batch) -> None:
+        for later in itertools.islice(self._batches, self._batches.index(batch) + 1, None):
+            if later.error is not None:
+                break  # The rest was cancelled for that error.
+            self._session.cancel(later.request)
+
+    def _step(self, now: float) -> None:
+        self._step_count += 1
+        if self.is_ended:
+            return
+        # These are read before the queue, which thus has every update that was sent before them.
+        is_sealed = self.is_sealed
+        senders = self.senders.copy()
+        flushers = self.flushers.copy()
+        self._confirm()
+        queued = self.queued.copy()
+        if not self._is_stopped:
+            self._start_queued(queued, now)
+        has_failed = self._batches and self._batches[0].error is not None
+        is_complete = is_sealed and not self._batches and not queued
+        if has_failed or is_complete:
+            self._end(ClosedError("the producer is closed"))
+            self._requester.close()
+            return
+        oldest = self._batches[0].number if self._batches else next(iter(queued), math.inf)
+        _wake(self.flushers, [number for number in flushers if number < oldest])
+        free_count = self._count_max - self._started_count
+        if free_count > 0 and self._started_size < IN_FLIGHT_SIZE_MAX and not self._is_stopped:
+            first_excess = next(itertools.islice(queued, free_count, None), math.inf)
+            _wake(self.senders, [*itertools.takewhile(lambda number: number < first_excess, senders)])
+
+    def _confirm(self) -> None:
+        """Forget the batches at the front that are committed."""
+        confirmed = [*itertools.takewhile(lambda batch: batch.last_index, self._batches)]
+        del self._batches[: len(confirmed)]
+        for batch in confirmed:
+            # A repeated request id has the index of its first entry.
+            self.last_index = max(self.last_index, batch.last_index)
+            self._started_count -= len(batch.updates)
+            self._started_size -= batch.size
+            del batch.request  # A reference cycle would keep the data in memory.
+
+    def _start_queued(self, queued: dict[int, Update | None], now: float) -> None:
+        """Start the updates before the first waiting task, and remove them from ``queued``, a copy of the queue."""
+        numbers = [*itertools.takewhile(queued.get, queued)]
+        for start in range(0, len(numbers), self._batch_count_max):
+            part = numbers[start : start + self._batch_count_max]
+            # Count them before they leave the queue, so that callers never see too much capacity.
+            self._started_count += len(part)
+            updates = self._take(part)
+            self._started_count -= len(part) - len(updates)
+            if updates:
+                self._start(updates, part[0], now)
+        for number in numbers:
+            del queued[number]
+        self._queued_size = _size_of([*filter(None, self.queued.copy().values())])
+
+    def _take(self, numbers: Sequence[int]) -> list[Update]:
+        """Remove and return queued updates, except those that their callers have taken back."""
+        return [update for number in numbers if (update := self.queued.pop(number, None))]
+
+    def _start(self, updates: Sequence[Update], number: int, now: float) -> None:
+        """Send updates as one batch, or in halves if they are too large."""
+        half = len(updates) // 2
+        if half and _size_of(updates) > BATCH_SIZE_MAX:
+            self._start(updates[:half], number, now)
+            self._start(updates[half:], number, now)
+            return
+        own_ids, payloads = zip(*updates, strict=True)
+        request = update_request(self._session.secret, own_ids, payloads)
+        request.known_ids = set(own_ids)
+        batch = _Batch(self, request, updates, number)
+        self._batches.append(batch)
+        self._started_size += batch.size
+        if not self._is_stopped:  # The session may have refused the previous batch at once.
+            self._session.start(request, now)
+
+    def _end(self, reason: ClosedError) -> None:
+        """Give up the pending updates, publish the outcome, and wake all callers. Idempotent."""
+        if self.is_ended:
+            return
+        was_sealed = self.is_sealed
+        self.is_ending = True
+        self.is_sealed = True
+        self._confirm()
+        unconfirmed = [update for batch in self._batches for update in batch.to_resend()]
+        unconfirmed += self._take([number for number, update in self.queued.copy().items() if update])
+        if unconfirmed or not was_sealed:
+            cause = next((batch.error for batch in self._batches if batch.error), reason)
+            self.failure = ProducerError(str(cause), unconfirmed)
+            self.failure.__cause__ = cause
+            _log.warning("%s", str(self.failure))
+        while self._batches:
+            self._session.cancel(self._batches.pop().request)
+        self.is_ended = True
+        for waiters in (self.senders, self.flushers, self.closers):
+            _wake(waiters, [*waiters.copy()])
+
+
+def _size_of(updates: Sequence[Update]) -> int:
+    return sum([len(data) for _, data in updates])
+
+
+def _wake(waiters: Waiters, numbers: Sequence[int]) -> None:
+    for number in numbers:
+        if (signal := waiters.pop(number, None)) is not None:
+            signal.set()
+
+
+class ProducerBase(ClusterConstructors, ABC):
+    """Base class of the blocking and asyncio `ZmqRaftProducer`."""
+
+    def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
+        options = dataclasses.replace(options or ClientOptions(), **keywords)
+        options = dataclasses.replace(options, idle_timeout=None)  # An accepted update has no deadline.
+        session = new_session(urls, options, follows_leader=True)
+        self._process_id = os.getpid()
+        self._driver = IoThread(session, options)
+        self._requester = Requester(session, self._driver, options, name="a ZmqRaftProducer")
+        self._pipeline = Pipeline(self._requester)
+        warn_at_exit(self._pipeline)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the producer accepts no more updates, because `close` has been called or it has failed."""
+        return self._pipeline.is_sealed
+
+    @abstractmethod
+    def _new_signal(self) -> Signal:
+        """Return a signal for the calling thread or task."""
+
+    @abstractmethod
+    def _can_wait(self) -> bool:
+        """Return whether the caller can wait. The garbage collector may end the block of a generator anywhere."""
+
+    def _now(self) -> float:
+        """Return the time on the clock of those signals."""
+        return time.monotonic()
+
+    def _check_caller(self) -> None:
+        """Raise an error if the I/O thread cannot serve the caller."""
+        check_process(self._process_id, "producer")
+        check_interpreter()
+
+    def _check_failure(self) -> None:
+        if (failure := self._pipeline.failure) is not None:
+            raise _own_copy(failure)
+
+    def _new_update(self, data: object, request_id: bytes | None, timeout: float | None) -> Update:
+        """Validate a call of ``send``."""
+        self._check_caller()
+        self._check_failure()
+        if timeout is not None:
+            check_timeout(timeout)
+        if request_id is not None:
+            request_id = encode_request_id(request_id)
+        return request_id, self._requester.checked(data, "update")
+
+    def _try_put(self, update: Update) -> bool:
+        """Accept an update if that needs no wait, and return whether so."""
+        pipeline = self._pipeline
+        return not pipeline.is_sealed and pipeline.has_capacity() and pipeline.put(next(pipeline.numbers), update)
+
+    async def _put(self, number: int, update: Update, timeout: float | None) -> None:
+        """Wait for capacity, and accept an update."""
+        pipeline = self._pipeline
+        has_place = number in pipeline.queued
+        if has_place or not pipeline.is_sealed:
+            if not await self._wait(pipeline.senders, number, self._seconds(timeout)):
+                raise await self._timeout_error("send() timed out, and has not accepted this update")
+            if pipeline.put(number, update):
+                return
+        if pipeline.is_ending:
+            await self._wait(pipeline.closers, number, math.inf)
+        self._check_failure()
+        raise ClosedError("the producer is closed, and has not accepted this update")
+
+    async def _flush(self, timeout: float | None) -> int:
+        self._check_caller()
+        pipeline = self._pipeline
+        if not await self._wait(pipeline.flushers, next(pipeline.numbers), self._seconds(timeout)):
+            raise await self._timeout_error("flush() timed out")
+        self._check_failure()
+        return pipeline.last_index
+
+    async def _close(self, timeout: float | None, error: BaseException | None = None) -> None:
+        """Close the producer. ``error`` is the exception that has ended its ``with`` block, if any."""
+        check_process(self._process_id, "producer")
+        seconds = 0.0 if timeout == 0 else self._seconds(timeout)
+        try:
+            self._pipeline.seal()
+            await end_block(error, partial(self._drain, self._now() + seconds))
+        finally:
+            self._requester.close(ClosedError("the producer was closed without waiting"))
+
+    async def _exit(self, error: BaseException | None) -> None:
+        if os.getpid() != self._process_id or sys.is_finalizing():
+            return  # The updates belong to the parent, or `Pipeline.on_exit` has warned of them.
+        if self._can_wait():
+            await self._close(None, error)
+        else:
+            self._pipeline.seal()
+
+    async def _drain(self, deadline: float, limit_s: float | None) -> ProducerError | None:
+        """Wait for the end of a sealed pipeline, or force it when time is up. Return the failure, if any."""
+        pipeline = self._pipeline
+        seconds = min(deadline - self._now(), math.inf if limit_s is None else limit_s)
+        if not await self._wait(pipeline.closers, next(pipeline.numbers), seconds):
+            self._driver.post(self._give_up)
+            while not pipeline.is_ended:
+                await self._wait(pipeline.closers, next(pipeline.numbers), math.inf)
+        return None if pipeline.failure is None else _own_copy(pipeline.failure)
+
+    def _give_up(self, _now: float) -> None:
+        problem = self._requester.session.explain()
+        self._requester.close(ClosedError(_with_problem("close() has stopped waiting", problem)))
+
+    def _seconds(self, timeout: float | None) -> float:
+        return check_timeout(self._requester.options.timeout if timeout is None else timeout)
+
+    async def _wait(self, waiters: Waiters, number: int, seconds: float) -> bool:
+        """Wait until the pipeline wakes the caller or has ended. Return False if time is up."""
+        pipeline = self._pipeline
+        signal = self._new_signal()
+        has_limit = seconds < math.inf
+        deadline = self._now() + (seconds if has_limit else EXIT_WAIT_S)
+        try:
+            waiters[number] = signal
+            pipeline.schedule()
+            while number in waiters and not pipeline.is_ended:
+                if self._now() >= deadline:
+                    # A signal handler needs a limit, or the signal could not stop the process during an outage.
+                    if has_limit or in_signal_handler():
+                        return False
+                    deadline = math.inf
+                await signal.wait(deadline)
+            return True
+        finally:
+            waiters.pop(number, None)
+
+    async def _timeout_error(self, message: str) -> RequestTimeoutError:
+        """Return an error with the cause of the delay, which only the I/O thread can find out."""
+        signal = self._new_signal()
+        problem = None
+
+        def explain(_now: float) -> None:
+            nonlocal problem
+            problem = self._requester.session.explain()
+            signal.set()
+
+        self._driver.post(explain)
+        if not self._pipeline.is_ended:
+            await signal.wait(self._now() + HANDLER_WAIT_S)
+        self._check_failure()
+        error = RequestTimeoutError(
+            f"{_with_problem(message, problem)}. The producer keeps trying its pending updates until it is closed"
+        )
+        error.problem = problem
+        return error
+
+    def __repr__(self) -> str:
+        state = "closed" if self.closed else f"pending={self._pipeline.pending_count}"
+        return f"<{type(self).__name__} {state}>"
+
+    def __del__(self) -> None:
+        is_initialized = hasattr(self, "_pipeline")  # The constructor may have failed.
+        if is_initialized and not self.closed:
+            self._pipeline.seal()
+            warnings.warn("a ZmqRaftProducer was not closed", ResourceWarning, stacklevel=2)
+
+
+def _own_copy(failure: ProducerError) -> ProducerError:
+    """Return a copy for one caller, so that callers share neither a traceback nor a list."""
+    error = ProducerError(str(failure.__cause__), [*failure.unconfirmed])
+    error.__cause__ = failure.__cause__
+    return error
+
+
+def _with_problem(message: str, problem: str | None) -> str:
+    return message if problem is None else f"{message} ({problem})"
