@@ -131,6 +131,16 @@ def test_producer_commits_nothing_after_a_refused_update(in_flight: int) -> None
     assert cluster.client.counts["refused producers"] == 1
 
 
+def test_early_close_blames_no_refusal_behind_a_pending_update() -> None:
+    """After a refusal, the owner may drop the first unconfirmed update."""
+    cluster = CallCluster(inline=True)
+    for peer in cluster.alive:
+        peer.disk.sync_s = 0.3
+    cluster.client.produce(2, in_flight=4, lifetime_s=0.2, expired_position=1)
+    cluster.run_until(lambda: cluster.client.is_idle)
+    assert cluster.client.counts["abandoned producers"] == 1
+
+
 @both_threads
 def test_query_waits_for_its_read_index(inline: bool) -> None:
     """The followers commit an entry, which the leader applies only after its own, slow sync."""

@@ -290,7 +290,9 @@ class Pipeline:
         unconfirmed = [update for batch in self._batches for update in batch.to_resend()]
         unconfirmed += self._take([number for number, update in self.queued.copy().items() if update])
         if unconfirmed or not was_sealed:
-            cause = next((batch.error for batch in self._batches if batch.error), reason)
+            # A refusal is the cause only if it concerns the first unconfirmed update, which the owner may then drop.
+            first_error = self._batches[0].error if self._batches else None
+            cause = first_error or reason
             self.failure = ProducerError(str(cause), unconfirmed)
             self.failure.__cause__ = cause
             _log.warning("%s", str(self.failure))
