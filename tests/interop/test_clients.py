@@ -9,17 +9,20 @@ from typing import NamedTuple
 
 import pytest
 
-from support.command import run_command
+from support.both_clients import Clients
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.exclusive import Appender
+from support.fake_peers import numbers
 from support.local_cluster import cluster_settings, wait_for
 from support.logs import batch_of, compact_to, make_entry
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
 from support.node_clients import NodeClient
 from support.process import ZMQRAFT, program
 from support.process_cluster import SECRET, ProcessCluster
+from support.writers import commit_with_ids
 from zmqraft import RequestExpiredError
 from zmqraft.api import SnapshotContext
-from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.client import ClientOptions, SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotSupportedError
 from zmqraft.protocol import EntryType, LogEntry, new_request_id, request_id_seconds
 from zmqraft.server import FileLog, RaftPersistence, build_peer
@@ -89,7 +92,7 @@ def test_log_info(served: Served) -> None:
 
 def test_updates_are_deduplicated(served: Served) -> None:
     updates = [(new_request_id(), b"update %d" % number) for number in range(200)]
-    indexes = list(served.client.request_updates(updates, 32))
+    indexes = commit_with_ids(served.client, updates, 32)
     assert len(set(indexes)) == len(updates)
     # A repeated id gives the same index, whatever the data is.
     assert [served.client.request_update(request_id, b"again") for request_id, _ in updates[::20]] == indexes[::20]
@@ -123,7 +126,7 @@ def test_expired_ids(served: Served) -> None:
 
 def test_entries_with_count(served: Served) -> None:
     updates = [(new_request_id(), bytes([number]) * 5000) for number in range(100)]
-    indexes = sorted(served.client.request_updates(updates, 16))
+    indexes = sorted(commit_with_ids(served.client, updates, 16))
     everything = read_from(served, 0)
     assert [entry.index for entry in everything] == list(range(1, len(everything) + 1))
     for previous, count in [(0, 1), (0, 7), (3, 60), (indexes[0], 99), (indexes[-1] - 2, 50), (indexes[-1], 5)]:
@@ -134,7 +137,7 @@ def test_entries_with_count(served: Served) -> None:
 def test_entries_canceled(served: Served) -> None:
     """A client that has enough entries stops the stream, and can send other requests immediately."""
     updates = [(new_request_id(), bytes([number]) * 20_000) for number in range(60)]
-    indexes = list(served.client.request_updates(updates, 16))
+    indexes = commit_with_ids(served.client, updates, 16)
     first = min(indexes) - 1
     everything = read_from(served, first)
     for _ in range(3):
@@ -153,7 +156,7 @@ def test_entries_canceled(served: Served) -> None:
 def test_entry_stream(served: Served) -> None:
     """The streams of zmq-raft sometimes stall if large entries follow small ones, even with its own peers."""
     updates = [(new_request_id(), bytes([number])) for number in range(200)]
-    indexes = list(served.client.request_updates(updates, 16))
+    indexes = commit_with_ids(served.client, updates, 16)
     first = min(indexes) - 1
     if isinstance(served.client, NodeClient):
         assert served.client.stream_entries(first) == read_from(served, first)
@@ -161,6 +164,27 @@ def test_entry_stream(served: Served) -> None:
     else:
         with served.client.request_entries(first) as stream:
             assert [entry for batch in stream.batches() for entry in batch] == read_from(served, first)
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_producer_with_default_options(tmp_path: Path, api: str) -> None:
+    """A zmq-raft leader promises no order, but commits each update once, even if the producer's window is full."""
+    clients = Clients(api)
+    updates = numbers(ClientOptions().in_flight_max + 1000)
+
+    async def scenario() -> None:
+        async with clients.ZmqRaftProducer(cluster.endpoints, secret=SECRET) as producer:
+            for data in updates:
+                await producer.send(data, timeout=WAIT_TIMEOUT_S)
+            last_index = await producer.flush(WAIT_TIMEOUT_S)
+        with cluster.client() as client:
+            entries = [entry for entry in client.request_entries(0) if entry.is_state]
+        assert sorted(entry.data for entry in entries) == sorted(updates)
+        assert entries[-1].index == last_index
+
+    with MixedCluster(tmp_path, 3 * NODE) as cluster:
+        clients.run(scenario())
+        cluster.stop()
 
 
 def test_broadcast_url(served: Served) -> None:

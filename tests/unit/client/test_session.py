@@ -257,10 +257,11 @@ class TestLeaderDiscovery:
 class TestUpdates:
     def test_pipelined_updates_keep_order(self, driver: Driver) -> None:
         sinks = [driver.update(b"%d" % n) for n in range(100)]
-        messages = driver.read()
-        assert [message.arguments[0] for message in messages] == [b"%d" % n for n in range(100)]
-        for index, message in reversed(list(enumerate(messages))):
-            driver.committed(message, index + 2)
+        for window in (range(64), range(64, 100)):  # A larger burst could depose this Node.js leader.
+            messages = driver.read()
+            assert [message.arguments[0] for message in messages] == [b"%d" % n for n in window]
+            for index, message in reversed(list(enumerate(messages, window.start))):
+                driver.committed(message, index + 2)
         assert [sink.result for sink in sinks] == list(range(2, 102))
         assert driver.session.request_count == 0
 
@@ -898,6 +899,7 @@ class TestClosing:
             driver.session.start(request, driver.now)
         for request in requests[:-1]:
             driver.session.cancel(request)
+        driver.advance(0)
         assert driver.read_one(b"=").arguments == (b"999",)
 
 

@@ -33,6 +33,8 @@ class UpdateOrder:
         self.sent: OrderedDict[UpdateRequest, int] = OrderedDict()
         #: An ordered set of the requests that wait for their first or next transmission.
         self.unsent: OrderedDict[UpdateRequest, None] = OrderedDict()
+        #: The limit on `sent` that the current leader needs.
+        self.sent_max = math.inf
         self._client_id = new_client_id()
         self._last_number = 0
         # The latest ticket that had no predecessor. Only a lack of room makes the leader decline such a ticket.
@@ -43,7 +45,7 @@ class UpdateOrder:
 
     def next_time(self) -> float:
         """Return when the first unsent request may be sent, or infinity if it must wait for a reply."""
-        if self.unsent and len(self.sent) < self._window:
+        if self.unsent and len(self.sent) < min(self._window, self.sent_max):
             return self._resume_at
         return math.inf
 

@@ -69,6 +69,8 @@ from zmqraft.protocol.schema import Protocols
 
 _log = get_logger("zmqraft.client")
 
+#: The most updates in flight to a Node.js leader. A large burst deposes it, and the retransmission deposes the next.
+_NODE_IN_FLIGHT_MAX = 64
 #: Finished requests are swept from the deadline heap only once it has at least this many items.
 _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
@@ -961,6 +963,7 @@ class ClientSession:
         self.detector.start(self.url, now)
         if self.follows_leader:
             self.counters.leaders += 1
+            self._order.sent_max = math.inf if self.is_zmqraft else _NODE_IN_FLIGHT_MAX
         for request in sorted(self._requests.values(), key=lambda request: request.number):
             if isinstance(request, UpdateRequest):
                 self._send_updates(now)
