@@ -364,8 +364,11 @@ class ZmqRaftProducer(ProducerBase):
         The arguments and errors are those of `zmqraft.client.ZmqRaftProducer.send`. Tasks that wait keep the order of
         their calls. A call that is cancelled has not accepted its update.
         """
+        is_plain = request_id is None and timeout is None
+        if is_plain and asyncio.get_running_loop() is self._loop and self._pipeline.try_join(data):
+            return
         update = self._new_update(data, request_id, timeout)
-        if not self._try_put(update):
+        if not self._pipeline.try_put(update):
             with self._pipeline.place() as number:
                 await self._put(number, update, timeout)
 

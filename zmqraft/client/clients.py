@@ -675,8 +675,11 @@ class ZmqRaftProducer(ProducerBase):
                 continues.
             ClosedError: The producer is closed, or belongs to another process.
         """
+        is_plain = request_id is None and timeout is None
+        if is_plain and self._pipeline.try_join(data):
+            return
         update = self._new_update(data, request_id, timeout)
-        if not self._try_put(update):
+        if not self._pipeline.try_put(update):
             run(self._put(next(self._pipeline.numbers), update, timeout))
 
     def flush(self, timeout: float | None = None) -> int:

@@ -408,8 +408,9 @@ def test_dropped_producer_keeps_sending_and_then_ends(clients: Clients, scripted
 
 def test_fork_is_refused_and_only_the_parent_warns_at_exit(tmp_path: Path) -> None:
     code = f"""
-import os, zmqraft
+import os, threading, zmqraft
 producer = zmqraft.ZmqRaftProducer({free_url()!r})
+producer._driver.post(lambda _: threading.Event().wait())  # The update stays queued.
 producer.send(b"0")
 if os.fork():
     os.wait()

@@ -17,6 +17,7 @@ import os
 import sys
 import time
 import warnings
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -43,6 +44,18 @@ _DEPTH_MIN: Final = 4
 Update: TypeAlias = tuple[bytes | None, bytes]
 #: Callers that wait, by the number of their call. The pipeline removes a caller when its wait is over.
 Waiters: TypeAlias = dict[int, Signal]
+
+_pipelines: Final[weakref.WeakSet[Pipeline]] = weakref.WeakSet()
+
+
+def _seal_in_child() -> None:
+    """Keep a forked child from joining the queued updates of its parent, which no thread would send."""
+    for pipeline in _pipelines:
+        pipeline.is_sealed = True
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_seal_in_child)
 
 
 class _Batch:
@@ -115,6 +128,7 @@ class Pipeline:
         self._session.is_producer = True
         self._count_max = requester.options.in_flight_max
         self._batch_count_max = min(max(self._count_max // _DEPTH_MIN, 1), UPDATES_MAX)
+        self._data_size_max = requester.options.data_size_max
         self._process_id = os.getpid()
         self._batches: list[_Batch] = []
         # The totals of `_batches`.
@@ -128,6 +142,7 @@ class Pipeline:
         self._step_count = 0
         self._scheduled_at_count = -1
         requester.driver.on_end = self._end
+        _pipelines.add(self)
 
     # --- in any thread ----------------------------------------------------------------------------------------------
 
@@ -140,6 +155,16 @@ class Pipeline:
         """Return whether a caller may add an update. Concurrent callers can exceed the limits by one update each."""
         count = len(self.queued) + self._started_count
         return count < self._count_max and self._queued_size + self._started_size < IN_FLIGHT_SIZE_MAX
+
+    def try_put(self, update: Update) -> bool:
+        """Accept an update if that needs no wait, and return whether so."""
+        return not self.is_sealed and self.has_capacity() and self.put(next(self.numbers), update)
+
+    def try_join(self, data: object) -> bool:
+        """Accept plain data if it can join queued updates, whose callers have made the costly check of the process."""
+        if self.queued and type(data) is bytes and 0 < len(data) <= self._data_size_max:
+            return self.try_put((None, data))
+        return False
 
     def put(self, number: int, update: Update) -> bool:
         """Accept an update, and return True. Return False if it comes too late."""
@@ -361,11 +386,6 @@ class ProducerBase(ClusterConstructors, ABC):
         if request_id is not None:
             request_id = encode_request_id(request_id)
         return request_id, self._requester.checked(data, "update")
-
-    def _try_put(self, update: Update) -> bool:
-        """Accept an update if that needs no wait, and return whether so."""
-        pipeline = self._pipeline
-        return not pipeline.is_sealed and pipeline.has_capacity() and pipeline.put(next(pipeline.numbers), update)
 
     async def _put(self, number: int, update: Update, timeout: float | None) -> None:
         """Wait for capacity, and accept an update."""
