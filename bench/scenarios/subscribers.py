@@ -88,7 +88,7 @@ async def _subscribe(connection: Connection, run: Run, numbers: range, urls: lis
         position, sizes = run.first - 1, []
         async with ZmqRaftSubscriber(urls, secret=SECRET, last_index=position) as subscriber:
             while position < run.last:
-                batch = await subscriber.get_batch(_TIMEOUT_S)
+                batch = await subscriber.get_batch(timeout=_TIMEOUT_S)
                 assert isinstance(batch, EntryBatch)
                 assert batch.first_index == position + 1, (batch.first_index, position)
                 if verify and batch.first_index > run.first:

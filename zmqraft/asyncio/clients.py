@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, cast, overload
 
 from zmqraft._logging import running_loop
@@ -22,8 +23,9 @@ from zmqraft.client.io.base import (
 )
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.producer import ProducerBase
-from zmqraft.client.io.streams import ChunkT, EntriesStream, iterate
+from zmqraft.client.io.streams import ChunkT, EntriesStream, Reads
 from zmqraft.client.io.submissions import LeaderCheck
+from zmqraft.client.io.waiting import TimeSlice
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
@@ -356,6 +358,7 @@ class ZmqRaftProducer(ProducerBase):
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
         self._loop = asyncio.get_running_loop()
+        self._time_slice = TimeSlice()
         super().__init__(urls, options, **keywords)
 
     async def send(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> None:
@@ -364,12 +367,18 @@ class ZmqRaftProducer(ProducerBase):
         The arguments and errors are those of `zmqraft.client.ZmqRaftProducer.send`. Tasks that wait keep the order of
         their calls. A call that is cancelled has not accepted its update.
         """
-        is_plain = request_id is None and timeout is None
+        must_yield = monotonic() >= self._time_slice.ends_at
+        is_plain = request_id is None and timeout is None and not must_yield
         if is_plain and asyncio.get_running_loop() is self._loop and self._pipeline.try_join(data):
             return
         update = self._new_update(data, request_id, timeout)
-        if not self._pipeline.try_put(update):
-            with self._pipeline.place() as number:
+        if not must_yield and self._pipeline.try_put(update):
+            return
+        has_capacity = not self.closed and self._pipeline.has_capacity()
+        with self._pipeline.place() as number:
+            # Yield before the update is accepted, so that a cancellation takes nothing.
+            await self._time_slice
+            if not (has_capacity and self._pipeline.put(number, update)):
                 await self._put(number, update, timeout)
 
     async def flush(self, timeout: float | None = None) -> int:
@@ -458,7 +467,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
         """
         return await self._reader.entry(timeout)
 
-    async def get_batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
+    async def get_batch(self, *, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get_batch`.
@@ -467,7 +476,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
 
     def batches(self) -> AsyncIterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
-        return iterate(lambda: self._read_or_stop(self._reader.batch()))
+        return Reads(lambda: self._read_or_stop(self._reader.batch()))
 
     def __aiter__(self) -> AsyncIterator[LogEntry | ChunkT]:
         return self

@@ -817,7 +817,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             return entry
         return run(self._reader.entry(timeout))
 
-    def get_batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
+    def get_batch(self, *, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         Args:

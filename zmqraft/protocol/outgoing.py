@@ -203,8 +203,8 @@ class OutgoingConnection:
             # `monitor_fd` is edge-triggered, so it signals only after all events of a new monitor have been read.
             self._read_events(now)
 
-    def explain(self, failure: Failure) -> Problem:
-        """Describe a failure of this connection for an error message."""
+    def explain(self, failure: Failure, advice: str = "") -> Problem:
+        """Describe a failure of this connection for an error message, followed by ``advice``."""
         address, key = split_key(self.url)
         was_resolved = self.address is not None and self.address != self.endpoint.host
         if was_resolved and failure is not Failure.UNRESOLVED:
@@ -218,7 +218,7 @@ class OutgoingConnection:
             own_key=self._keys.public if self._keys else None,
             authorized=AUTHORIZED_NAME,
         )
-        problem = Problem(f"{address} {text}")
+        problem = Problem(f"{address} {text}{advice}")
         problem.failure = failure
         return problem
 

@@ -33,6 +33,8 @@ def loop_driver() -> Any:
     loop = asyncio.get_running_loop()
     driver = SimpleNamespace(new_signal=lambda: LoopSignal(loop), can_wait=lambda: True, now=loop.time)
     driver.call = driver.call_if_open = lambda command: command(loop.time())
+    driver.check = lambda: None
+    driver.has_tasks = True
     return driver
 
 

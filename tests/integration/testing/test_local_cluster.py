@@ -324,5 +324,5 @@ def test_subscriber_of_a_plain_log() -> None:
         client = cluster.client()
         subscriber = cluster.subscriber(last_index=client.request_update(None, b"skipped"))
         client.request_update(None, b"read")
-        assert subscriber.get_batch(WAIT_TIMEOUT_S)[-1].data == b"read"
+        assert subscriber.get_batch(timeout=WAIT_TIMEOUT_S)[-1].data == b"read"
     assert subscriber.closed

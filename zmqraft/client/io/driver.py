@@ -109,6 +109,11 @@ class Driver(ABC):
     def now(self) -> float:
         """Return the session's time, in seconds."""
 
+    @property
+    def problem(self) -> str | None:
+        """Why the session finds no leader, or None if it has one or does not know yet. Thread-safe."""
+        return self._session.search_problem
+
     def boot_time(self) -> float:
         """Return a monotonic time in seconds that also advances while the machine is suspended."""
         # On macOS, CLOCK_MONOTONIC includes the time in suspend, although `time.monotonic` does not.
@@ -433,8 +438,9 @@ class Driver(ABC):
         failure = dealer.diagnose()
         if failure is Failure.NO_RESPONSE and self._session.has_response:
             return None
-        problem = dealer.explain(failure)
         has_never_had_reply = self._replied_at == -math.inf
+        may_be_ignored = has_never_had_reply and failure is Failure.NO_RESPONSE
+        problem = dealer.explain(failure, " (the secret may be wrong)" if may_be_ignored else "")
         looks_misconfigured = has_never_had_reply and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
         looks_permanent = failure.is_key_error or looks_misconfigured
         if looks_permanent and (dealer.url, failure) not in self._reported:

@@ -8,9 +8,12 @@ and each request reports its outcome to a *sink*, a future-like object.
 
 from __future__ import annotations
 
+import os
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Generic, Never, Self, TypeVar, cast
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, cast
 
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import ItemQueue
@@ -30,14 +33,27 @@ else:
     ChunkT = TypeVar("ChunkT")
 
 
-async def iterate(read: Callable[[], Awaitable[_T]]) -> AsyncIterator[_T]:
-    """Yield the results of ``read`` until it raises StopAsyncIteration."""
-    while True:
-        try:
-            item = await read()
-        except StopAsyncIteration:
-            return
-        yield item
+_readers: weakref.WeakSet[EntryReader[Any]] = weakref.WeakSet()
+
+
+def _discard_batches() -> None:
+    """Make the first read of a forked child go to the queue, which refuses it."""
+    for reader in _readers:
+        reader._position = len(reader._batch)
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_discard_batches)
+
+
+class Reads(AsyncIterator[_T]):
+    """Iterates until ``read`` raises StopAsyncIteration. A generator would also end after a cancellation."""
+
+    def __init__(self, read: Callable[[], Awaitable[_T]]) -> None:
+        self._read = read
+
+    async def __anext__(self) -> _T:
+        return await self._read()
 
 
 class EntryReader(Generic[ChunkT]):
@@ -50,6 +66,8 @@ class EntryReader(Generic[ChunkT]):
         # The current batch, and the position of its first unread entry.
         self._batch = EntryBatch.empty(1)
         self._position = 0
+        self._time_slice = queue.time_slice
+        _readers.add(self)
 
     def next_entry(self) -> LogEntry | None:
         """Return the next entry of the current batch, or None at its end."""
@@ -62,6 +80,8 @@ class EntryReader(Generic[ChunkT]):
 
     async def entry(self, timeout: float | None = None) -> LogEntry | ChunkT:
         """Return the next entry or chunk. For the errors, see `ItemQueue.get`."""
+        if monotonic() >= self._time_slice.ends_at:
+            await self._time_slice
         while (entry := self.next_entry()) is None:
             chunk = await self._next_item(timeout)
             if chunk is not None:
@@ -129,7 +149,7 @@ class EntriesStream(Generic[ChunkT]):
 
     def batches(self) -> AsyncIterator[EntryBatch | ChunkT]:
         """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
-        return iterate(self.next_batch)
+        return Reads(self.next_batch)
 
     async def close(self) -> None:
         """Close the stream and stop the transfer. Idempotent."""

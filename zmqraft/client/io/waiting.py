@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import Any, Generic, TypeVar, cast
 
 from zmqraft.client.io.driver import Driver
 from zmqraft.errors import ClosedError, RequestTimeoutError
+
+#: How long a task may read or send before other tasks get their turn, in seconds.
+_TIME_SLICE_S = 0.002
 
 _T = TypeVar("_T")
 
@@ -38,13 +42,24 @@ def next_item(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 def iterate(read: Callable[[], Coroutine[Any, Any, _T]]) -> Iterator[_T]:
-    """Yield items until ``read`` raises StopAsyncIteration."""
-    while True:
+    """Iterate until ``read`` raises StopAsyncIteration. A generator would also end after any other exception."""
+    return iter(lambda: next_item(read()), None)
+
+
+class TimeSlice:
+    """Keeps a task that never has to wait from starving its event loop.
+
+    The task awaits this object whenever `time.monotonic` has passed `ends_at`.
+    """
+
+    def __init__(self, *, is_task: bool = True) -> None:
+        self.ends_at = time.monotonic() + _TIME_SLICE_S if is_task else math.inf
+
+    def __await__(self) -> Generator[None, None, None]:
         try:
-            item = run(read())
-        except StopAsyncIteration:
-            return
-        yield item
+            yield  # This is what ``asyncio.sleep(0)`` does.
+        finally:
+            self.ends_at = time.monotonic() + _TIME_SLICE_S
 
 
 class _BlockedUpdate:
@@ -216,6 +231,7 @@ class ItemQueue(Generic[_T]):
         self.ended = False
         #: Called with each item that is read, so that the producer can fetch more.
         self.on_consume: Callable[[_T], object] = lambda _: None
+        self.time_slice = TimeSlice(is_task=driver.has_tasks)
         self._driver = driver
         self._signal = driver.new_signal()
         self._items: deque[_T] = deque()
@@ -254,7 +270,10 @@ class ItemQueue(Generic[_T]):
             StopAsyncIteration: The queue has ended without an error.
             RequestTimeoutError: No item arrived within ``timeout`` seconds.
         """
+        self._driver.check()
         deadline = math.inf if timeout is None else self._driver.now() + timeout
+        if self._items and time.monotonic() >= self.time_slice.ends_at:
+            await self.time_slice
         while True:
             # Read the flag before checking for items. In the other order, the producer could add its last item and end
             # the queue between the two checks, and that item would be lost.
@@ -267,4 +286,8 @@ class ItemQueue(Generic[_T]):
                 raise self._error or StopAsyncIteration
             was_woken = await self._signal.wait(deadline)
             if not was_woken and not self._items:
-                raise RequestTimeoutError(f"nothing arrived within {timeout} s")
+                problem = self._driver.problem
+                reason = "" if problem is None else f" ({problem})"
+                error = RequestTimeoutError(f"nothing arrived within {timeout} s{reason}")
+                error.problem = problem
+                raise error

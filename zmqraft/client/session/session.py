@@ -87,7 +87,10 @@ _UNSENT_ID_AGE_MAX_S = 2.0
 _BLOCKED_ID_AGE_MAX_S = 10.0
 #: Seconds between a producer's attempts while the disk is full.
 _DISK_FULL_PAUSE_S = 0.2
+_UNCONFIRMED = "the leader confirms no updates. It may lack a quorum, or its disk or state machine may be slow"
 _REPLACED = "the cluster was restored or recreated, so its log may also lack updates that were confirmed"
+#: Seconds without a leader after which a client logs a warning. An ordinary failover takes far less.
+_OUTAGE_S = 10.0
 #: The error to raise for each marker of a refusal.
 _REFUSALS = {DENIED: AccessDeniedError, UNSUPPORTED: NotSupportedError}
 
@@ -145,6 +148,28 @@ class _Deadlines:
             return None
         _, _, request = heapq.heappop(self._heap)
         return request
+
+
+class _Outage:
+    """The time for which a client has needed a leader in vain. It is logged once, and so is its end."""
+
+    def __init__(self, now: float) -> None:
+        self._waited_s = 0.0
+        self._counted_at = now
+        self._is_reported = False
+
+    def count(self, now: float, step_max_s: float, problem: str) -> None:
+        """Add the time since the last call. Beyond ``step_max_s``, this process was paused or needed no leader."""
+        self._waited_s += min(now - self._counted_at, step_max_s)
+        self._counted_at = now
+        if self._waited_s >= _OUTAGE_S and not self._is_reported:
+            self._is_reported = True
+            _log.warning("the cluster has been unavailable for %.0f s; retrying: %s", self._waited_s, problem)
+
+    def end(self) -> None:
+        """Log the recovery, at the level of the outage, so that whoever has seen that also sees its end."""
+        if self._is_reported:
+            _log.warning("the cluster is available again")
 
 
 class ClientSession:
@@ -215,6 +240,9 @@ class ClientSession:
         self._close_error: Exception = ClosedError("the client is closed")
         #: Why the peer does not respond, if known. Included in timeout errors.
         self.problem: str | None = None
+        #: Why the search for a leader has failed so far, or None once it succeeds. Any thread may read this.
+        self.search_problem: str | None = None
+        self._outage: _Outage | None = None
         #: A function that returns why the current connection gets no response, or None. The driver sets it.
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Whether the peer has responded on the current connection.
@@ -493,6 +521,8 @@ class ClientSession:
         if self.ready:
             while action := self.detector.next_action(now, is_probing=self._probe is not None):
                 self._act(action, now)
+            if self.is_producer:
+                self._watch_commits(now)
             self._recall_aged_updates()
             self._send_updates(now)
         elif self._phase is _LinkPhase.IDLE:
@@ -556,6 +586,8 @@ class ClientSession:
     def record_commit(self, request: Request, index: int, now: float) -> None:
         """Record the success of a request, which proves that the leader can commit."""
         self.detector.on_commit(request, now)
+        if self._outage is not None:
+            self._end_outage()
         self.last_update_index = max(self.last_update_index, index)
 
     def fail(self, request: Request, error: Exception) -> None:
@@ -800,6 +832,27 @@ class ClientSession:
         request.on_remove(self)
         successor.take_over(request, self)
 
+    # --- outages ----------------------------------------------------------------------------------------------------
+
+    def _on_search_failure(self, now: float) -> None:
+        self.search_problem = self.problem or self._peers.explain() or "no peer responds"
+        self._count_outage(now, self.search_problem)
+
+    def _watch_commits(self, now: float) -> None:
+        """Report a leader that responds, but confirms nothing. A producer's updates have no deadline that would."""
+        if self._order.sent and not self._is_waiting_for_space:
+            self._count_outage(now, _UNCONFIRMED)
+
+    def _count_outage(self, now: float, problem: str) -> None:
+        self._outage = self._outage or _Outage(now)
+        step_max_s = self._grace_delay_s + 2 * self.detector.timeout_s * self._peers.backoff
+        self._outage.count(now, step_max_s, problem)
+
+    def _end_outage(self) -> None:
+        if self._outage is not None:
+            self._outage.end()
+            self._outage = None
+
     # --- leader discovery -------------------------------------------------------------------------------------------
 
     @property
@@ -855,6 +908,7 @@ class ClientSession:
         url = self._peers.next(leader_id)
         self._connect(url)
         if url is None:
+            self._on_search_failure(now)
             self._phase = _LinkPhase.PAUSED
             self._phase_deadline = now + self._grace_delay_s
             if self.is_producer and self.is_cluster_gone:
@@ -887,6 +941,7 @@ class ClientSession:
             self._probe_next(now)
         elif self.url is not None:
             self._peers.on_failure(self.url, self.diagnose(), is_timeout=is_timeout)
+            self._on_search_failure(now)
             self._probe_next(now)
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
@@ -961,6 +1016,9 @@ class ClientSession:
         self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
         self.detector.start(self.url, now)
+        self.search_problem = None
+        if not self.is_producer:  # Only a commit ends a producer's wait.
+            self._end_outage()
         if self.follows_leader:
             self.counters.leaders += 1
             self._order.sent_max = math.inf if self.is_zmqraft else _NODE_IN_FLIGHT_MAX
