@@ -424,10 +424,10 @@ class ZmqRaftProducer(ProducerBase):
 
 
 class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
-    """An endless async iterator over the committed entries of a cluster.
+    """An async iterator over the committed entries of a cluster. By default, it is endless.
 
     It has the same guarantees and events as `zmqraft.client.ZmqRaftSubscriber`, and is also a `ZmqRaftClient`. Only one
-    task may read at a time, and a cancelled read loses nothing. Closing the subscriber ends the iteration.
+    task may read at a time, and a cancelled read loses nothing. Closing the subscriber ends an endless iteration.
 
     The arguments and errors are those of `zmqraft.client.ZmqRaftSubscriber`. It needs a running event loop.
     """
@@ -442,6 +442,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             *,
             last_index: int | Literal["oldest"] = 0,
             last_term: int | None = None,
+            follow: bool = True,
             snapshots: Literal[False] = False,
             **keywords: Unpack[ClientKeywords],
         ) -> None: ...
@@ -454,6 +455,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             *,
             last_index: int | Literal["oldest"] = 0,
             last_term: int | None = None,
+            follow: bool = True,
             snapshots: bool,
             **keywords: Unpack[ClientKeywords],
         ) -> None: ...
@@ -465,24 +467,24 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
 
         The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get`.
         """
-        return await self._reader.entry(timeout)
+        return await self._get(self._reader.entry, timeout)
 
     async def get_batch(self, *, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         The argument and errors are those of `zmqraft.client.ZmqRaftSubscriber.get_batch`.
         """
-        return await self._reader.batch(timeout)
+        return await self._get(self._reader.batch, timeout)
 
     def batches(self) -> AsyncIterator[EntryBatch | ChunkT]:
-        """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
-        return Reads(lambda: self._read_or_stop(self._reader.batch()))
+        """Iterate over entry batches and snapshot chunks. This ends like the iteration over single entries."""
+        return Reads(lambda: self._next(self._reader.batch))
 
     def __aiter__(self) -> AsyncIterator[LogEntry | ChunkT]:
         return self
 
     async def __anext__(self) -> LogEntry | ChunkT:
-        return await self._read_or_stop(self._reader.entry())
+        return await self._next(self._reader.entry)
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
+from typing import Literal
 
 import click
 
@@ -16,7 +17,7 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output, encode_data, notice
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
-from zmqraft.errors import EntriesCompactedError
+from zmqraft.errors import EntriesCompactedError, NotSupportedError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.request_id import new_request_id
 
@@ -116,6 +117,7 @@ def _append(
     metavar="TERM",
     help="To resume: the term of the entry before --from, as shown by --json. Fails if the log has another one there.",
 )
+@click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Start with the last N entries to print.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N entries, printed or not.")
 @click.option("--all", "all_types", is_flag=True, help="Include configuration and checkpoint entries.")
 @click.option("--raw", is_flag=True, help="Do not add newlines.")
@@ -126,6 +128,7 @@ def read(
     follow: bool,
     first: int | None,
     last_term: int | None,
+    tail: int | None,
     count: int | None,
     all_types: bool,
     raw: bool,
@@ -138,21 +141,26 @@ def read(
     """
     if as_json and raw:
         raise click.UsageError("--json and --raw cannot be combined")
+    if tail is not None and (first is not None or last_term is not None):
+        raise click.UsageError("--tail cannot be combined with --from or --last-term")
     output = Output()
+    start, end = _find_range(cluster, first, tail, all_types)
+    if follow:
+        end = math.inf
     with ZmqRaftSubscriber(
         cluster.urls,
-        last_index="oldest" if first is None else first - 1,
+        last_index=start,
         last_term=last_term,
+        follow=follow,
         snapshots=as_json,
+        timeout=cluster.timeout,
         **cluster.credentials,
     ) as entries:
-        last_index = _end_index(entries, first, last_term, follow, cluster.timeout)
-        while entries.last_index < last_index:
-            item = _next_item(entries, None if follow else cluster.timeout)
+        while entries.last_index < end and (item := _next_item(entries)) is not None:
             if first is None:
                 first = item.index
             if count is not None:
-                last_index = min(last_index, first - 1 + count)
+                end = min(end, first - 1 + count)
             if isinstance(item, SnapshotChunk):
                 _print_chunk(output, item)
             elif item.is_state or all_types:
@@ -161,26 +169,46 @@ def read(
                 output.flush()
 
 
-def _end_index(client: ZmqRaftClient, first: int | None, last_term: int | None, follow: bool, timeout: float) -> float:
-    """Return the index up to which to read. Without ``first``, also report the entries that will be skipped."""
-    # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
-    info = client.request_log_info(timeout=timeout)
-    if first is None and info.first_index > 1:
+def _find_range(
+    cluster: ClusterAddress, first: int | None, tail: int | None, all_types: bool
+) -> tuple[int | Literal["oldest"], float]:
+    """Return the index after which to start, and the last index of a tail. Report entries that will be skipped."""
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
+        info = client.request_log_info()
+        end = math.inf
+        if first is not None:
+            return first - 1, end
+        if tail is not None:
+            try:
+                last_index = client.read_index()
+            except NotSupportedError:
+                last_index = info.commit_index
+            end = last_index
+            start = last_index - tail if all_types else _skip_back(client, last_index, tail, info.first_index - 1)
+            if start >= info.first_index - 1:
+                return start, end
+    if info.first_index > 1:
         notice(f"entries up to {info.first_index - 1} were compacted")
-    if follow:
-        return math.inf
-    if first is None:
-        return info.commit_index if info.first_index <= info.commit_index else 0
-    if last_term is not None and not _may_contain(client, first - 1, last_term, info.commit_index, timeout):
-        # The log lacks the entry that --last-term describes. The subscriber raises the error for that, but only when
-        # it is read. So read, even though there is no entry to print.
-        return max(info.commit_index, first)
-    return info.commit_index
+    return "oldest", end
 
 
-def _next_item(entries: ZmqRaftSubscriber[SnapshotChunk], timeout: float | None) -> LogEntry | SnapshotChunk:
+def _skip_back(client: ZmqRaftClient, index: int, count: int, lowest: int) -> int:
+    """Return the index before the last ``count`` updates up to ``index``, or -1 if that is below ``lowest``."""
+    while count:
+        index -= count
+        if index < lowest:
+            return -1
+        try:
+            count = sum(not entry.is_state for entry in client.request_entries(index, count=count))
+        except EntriesCompactedError:
+            return -1
+    return index
+
+
+def _next_item(entries: ZmqRaftSubscriber[SnapshotChunk]) -> LogEntry | SnapshotChunk | None:
     try:
-        return entries.get(timeout)
+        return next(entries, None)
     except EntriesCompactedError as error:
         raise click.ClickException(
             f"entries {error.first_index} to {error.last_index} were compacted. To skip them, pass --from "
@@ -197,21 +225,6 @@ def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> N
         output.write(entry.data)
     else:
         output.line(entry.data)
-
-
-def _may_contain(client: ZmqRaftClient, index: int, term: int, commit_index: int, timeout: float) -> bool:
-    """Return whether the log may have an entry with this index and term. False means that it certainly has none."""
-    if index > commit_index:
-        return False
-    # The index 0 stands for the start of the log. And if later entries exist, the subscriber reads them anyway, and
-    # checks the term by itself.
-    if index == 0 or index < commit_index:
-        return True
-    try:
-        with client.request_entries(index - 1, count=1, timeout=timeout) as entries:
-            return all(entry.term == term for entry in entries)
-    except EntriesCompactedError as error:
-        return error.last_term == term
 
 
 def _print_chunk(output: Output, chunk: SnapshotChunk) -> None:

@@ -318,9 +318,14 @@ class RaftRequests(ZmqProtocolSocket):
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> EntriesStream[Any]:
-        """Read the log, up to the leader's commit index at the time of the request.
+        """Read the log, up to its current end.
 
-        A zmq-raft leader stops at its last applied index.
+        With `ZmqRaftClient`, the stream includes every entry that was committed before this call, and iteration raises
+        `~zmqraft.errors.HistoryLostError` if the log ends before ``previous_index``. A single-peer client stops at its
+        peer's commit index, and a zmq-raft leader at its last applied index. Both can be too low after an election.
+
+        To resume from a stored position, use `ZmqRaftSubscriber` with ``follow=False``. This method takes no term, so
+        it cannot notice that a restored cluster has reused your index.
 
         Args:
             previous_index: The index after which to start. 0 reads from the beginning.
@@ -330,8 +335,8 @@ class RaftRequests(ZmqProtocolSocket):
             snapshot_offset: The number of snapshot bytes that you already have, to resume an interrupted download.
                 This client cannot verify that they are from the same snapshot. If the leader has changed or
                 ``zmqraft snapshot`` has run since, start over.
-            linearizable: Whether to guarantee that the stream includes everything committed before this call, even if
-                the leader has just been deposed. Iteration can then raise the errors of `read_index`.
+            linearizable: Whether to require a read index even with a single-peer client or a zmq-raft leader.
+                Iteration then raises the errors of `read_index` rather than end early.
             timeout: The time limit of the whole stream in seconds. Defaults to the ``timeout`` option of the client.
 
         Returns:
@@ -724,7 +729,7 @@ class ZmqRaftProducer(ProducerBase):
 
 
 class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
-    """An endless iterator over the committed entries of a cluster.
+    """An iterator over the committed entries of a cluster. By default, it is endless.
 
     It yields `~zmqraft.protocol.LogEntry` objects of all types in log order, without gaps or duplicates, even across
     failovers and lost messages::
@@ -739,15 +744,17 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
 
     A recovery or a restore can discard committed entries and reuse their indexes. So reading raises
     `~zmqraft.errors.HistoryLostError` if the cluster that the subscriber has followed is replaced by another cluster,
-    or if the log does not contain the last entry that you have.
+    or if the log does not contain the last entry that you have. Without ``last_term``, the subscriber notices that only
+    while the log ends before ``last_index``, and under a zmq-raft leader, it only logs a warning.
 
-    Only one thread may iterate. Any thread may call `close`, which ends the iteration, or use the subscriber as a
-    `ZmqRaftClient`.
+    Only one thread may iterate. Any thread may call `close`, which ends an endless iteration, or use the subscriber as
+    a `ZmqRaftClient`.
 
     Register callbacks for the following events with `on`. They run in the I/O thread and must not block.
 
     - ``fresh()``: The subscriber has received every entry that the cluster has applied.
-    - ``stale(index)``: Entries are or may be missing. ``index`` is the highest index known to be applied.
+    - ``stale(index)``: Entries are or may be missing. ``index`` is the highest index known to be applied. It is
+      also emitted if a new subscriber is not fresh within ``5 * broadcast_timeout`` seconds.
     - ``pulse(index, term, entries)``: The leader has published the entries up to ``index``, or a heartbeat.
     - ``timeout()``: Nothing was published for ``broadcast_timeout`` seconds, so the subscriber searches for the leader
       again.
@@ -757,9 +764,13 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
         last_index: The index of the last entry that you already have. Iteration starts after it. With ``"oldest"``, it
-            starts at the oldest entry that is still in the log, and never with a snapshot.
+            starts at the oldest entry that is still in the log, and never with a snapshot. For only new entries, pass
+            the result of `read_index`.
         last_term: The ``term`` of that entry or snapshot. Pass it whenever you resume. The subscriber needs the term
             to tell whether the log is still the one that you have read.
+        follow: Whether to wait for new entries. If False, iteration ends once it has yielded every entry that was
+            committed before the subscriber was created, or at the commit index of a zmq-raft leader. The ``timeout``
+            option then limits each wait, and reading after an early `close` raises `~zmqraft.errors.ClosedError`.
         snapshots: Whether to yield the state machine's snapshot, as `SnapshotChunk` objects, in place of entries that
             have been compacted. The subscriber's type is then ``ZmqRaftSubscriber[SnapshotChunk]``. For type checkers,
             call ``from_config`` and ``from_env`` on that type.
@@ -782,6 +793,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             *,
             last_index: int | Literal["oldest"] = 0,
             last_term: int | None = None,
+            follow: bool = True,
             snapshots: Literal[False] = False,
             **keywords: Unpack[ClientKeywords],
         ) -> None: ...
@@ -794,6 +806,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             *,
             last_index: int | Literal["oldest"] = 0,
             last_term: int | None = None,
+            follow: bool = True,
             snapshots: bool,
             **keywords: Unpack[ClientKeywords],
         ) -> None: ...
@@ -804,9 +817,11 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
         """Return the next entry or snapshot chunk.
 
         Args:
-            timeout: The time limit in seconds, or None for no limit.
+            timeout: The time limit in seconds, or None for no limit. With ``follow=False``, None stands for the
+                ``timeout`` option.
 
         Raises:
+            EOFError: A subscriber with ``follow=False`` has returned all of its entries.
             RequestTimeoutError: Nothing arrived within the timeout.
             EntriesCompactedError: The next entries are no longer in the log.
             HistoryLostError: The cluster was recovered, restored or replaced.
@@ -815,25 +830,27 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
         entry = self._reader.next_entry()
         if entry is not None:
             return entry
-        return run(self._reader.entry(timeout))
+        return run(self._get(self._reader.entry, timeout))
 
     def get_batch(self, *, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
 
         Args:
-            timeout: The time limit in seconds, or None for no limit.
+            timeout: The time limit in seconds, or None for no limit. With ``follow=False``, None stands for the
+                ``timeout`` option.
 
         Raises:
+            EOFError: A subscriber with ``follow=False`` has returned all of its entries.
             RequestTimeoutError: Nothing arrived within the timeout.
             EntriesCompactedError: The next entries are no longer in the log.
             HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
-        return run(self._reader.batch(timeout))
+        return run(self._get(self._reader.batch, timeout))
 
     def batches(self) -> Iterator[EntryBatch | ChunkT]:
-        """Iterate over entry batches and snapshot chunks until the subscriber is closed."""
-        return iterate(lambda: self._read_or_stop(self._reader.batch()))
+        """Iterate over entry batches and snapshot chunks. This ends like the iteration over single entries."""
+        return iterate(lambda: self._next(self._reader.batch))
 
     def __iter__(self) -> Iterator[LogEntry | ChunkT]:
         return self
@@ -842,7 +859,7 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
         entry = self._reader.next_entry()
         if entry is not None:
             return entry
-        return next_item(self._read_or_stop(self._reader.entry()))
+        return next_item(self._next(self._reader.entry))
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):

@@ -214,7 +214,7 @@ class EntriesFlow:
         if self.count is not None:
             new = new.slice(new.first_index, new.first_index + self.count - 1)
         if not new:
-            finished = status == ENTRIES_LAST and not self._expects_more
+            finished = status == ENTRIES_LAST and not self._expects_more and self.previous_index >= self.least_index
             return Received(None, finished=finished, repeated=True)
         self.previous_index = new.last_index
         self._snapshot_offset = None

@@ -17,6 +17,7 @@ from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import ZMQRAFT, Process, running_peer
 from zmqraft.protocol.request_id import new_request_id
+from zmqraft.testing import LocalCluster
 from zmqraft.utils import NO_RESPONSE
 
 SECRET = "sésame"
@@ -53,6 +54,33 @@ def test_file_round_trip(config: Path) -> None:
     assert printed("log", "read", "--raw", *window) == CONTENT
     assert printed("log", "read", *window) == CONTENT + b"\n"
     assert printed("log", "read", "-f", "--raw", *window) == CONTENT
+
+
+def test_tail(config: Path) -> None:
+    append(config, b"a\nb\nc\n")
+    read = ("log", "read", "-c", config)
+    assert printed(*read, "--tail", "2") == b"b\nc\n"
+    assert printed(*read, "--tail", "2", "-f", "--count", "1") == b"b\n"
+    assert printed(*read, "--tail", "0") == b""
+    assert printed(*read, "--tail", "1000000") == printed(*read)
+    assert run_command(*read, "--tail", "1", "--from", "1").returncode == 2
+
+
+@pytest.mark.slow
+def test_tail_counts_only_printed_entries() -> None:
+    with LocalCluster(size=2) as cluster:
+        client = cluster.client()
+        for data in (b"a", b"b", b"c"):
+            index = client.request_update(None, data)
+            client.transfer_leadership()
+        assert client.read_index() > index
+        assert printed("log", "read", "-c", cluster.config, "--tail", "2") == b"b\nc\n"
+
+
+def test_start_beyond_end(config: Path) -> None:
+    (index,) = append(config, b"x")
+    assert printed("log", "read", "-c", config, "--from", str(index + 1)) == b""
+    assert_fails_in_one_line(run_command("log", "read", "-c", config, "--from", str(index + 2)), "it ends at entry")
 
 
 def test_argument_is_one_entry(config: Path) -> None:

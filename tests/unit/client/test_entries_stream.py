@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, entry_frames, ready
-from zmqraft.client.session.entries_request import EntriesRequest
-from zmqraft.constants import REQUEST_ENTRIES
+from zmqraft.client.session.entries_request import ClusterEntriesRequest, EntriesRequest
+from zmqraft.constants import READ_INDEX, REQUEST_ENTRIES
 from zmqraft.errors import NotLeaderError, OutOfOrderError, RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.entries_flow import EntriesFlow, SnapshotChunk
@@ -402,3 +402,16 @@ class TestIdleStreams:
         assert len(reader.sink.items) == index
         reader.take(index)
         assert arguments(driver.read_one(b"<")) == (index, None, None)
+
+
+@pytest.mark.parametrize("cluster_id", ["id", None], ids=["zmqraft", "zmq-raft"])
+@pytest.mark.parametrize("previous_index", [0, 2], ids=["new", "repeated"])
+def test_cluster_stream_continues_to_read_index(cluster_id: str | None, previous_index: int) -> None:
+    driver = Driver.following()
+    request = ClusterEntriesRequest(SECRET, EntriesFlow(previous_index), Sink())
+    driver.start(request)
+    driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id=cluster_id)
+    if cluster_id:
+        driver.reply(driver.read_one(READ_INDEX), Protocols.READ_INDEX, 3, None)
+    driver.reply(driver.read_one(b"<"), Protocols.REQUEST_ENTRIES, LAST, None, 2, entry_frames(1, 2))
+    assert request.live == bool(cluster_id)

@@ -39,6 +39,7 @@ class Harness:
         *,
         snapshots: Snapshots = Snapshots.WITH_STATE,
         last_term: int | None = None,
+        follow: bool = True,
         slow: bool = False,
         buffer_size_max: int = 1 << 20,
     ) -> None:
@@ -48,11 +49,13 @@ class Harness:
         self.links: dict[int, Leader] = {}
         self.items: list[EntriesItem] = []
         self.error: BaseException | None = None
+        self.is_complete = False
         self.subscription = Subscription(
             self.driver.session,
             self,
             last_index=last_index,
             last_term=last_term,
+            follow=follow,
             snapshots=snapshots,
             idle_timeout_s=IDLE_TIMEOUT_S,
             retry_delay_s=GRACE_S,
@@ -64,6 +67,9 @@ class Harness:
         self.items.append(item)
         if not self.slow:
             self.take(item)
+
+    def set_result(self, result: None, /) -> None:
+        self.is_complete = True
 
     def set_exception(self, exception: BaseException, /) -> None:
         self.error = exception
@@ -121,6 +127,8 @@ class Harness:
         for message in self.read():
             if message.type == b"*":
                 self.driver.reply(message, Protocols.REQUEST_BROADCAST_URL, url or "")
+            elif message.type == READ_INDEX:
+                self.driver.reply(message, Protocols.READ_INDEX, self.subscription.position, None)
             else:
                 fetch = message
         self.tick()
@@ -397,7 +405,92 @@ class TestReplacedCluster:
         assert (harness.subscription.url, harness.indexes) == (PUB_URL, [1])
 
 
+@pytest.mark.parametrize("leader_type", [Leader, WithoutPublisher])
+class TestEndOfLog:
+    @pytest.mark.parametrize("follow", [True, False])
+    @pytest.mark.parametrize("last_index", [0, 2])
+    def test_low_commit_index_is_not_the_end(self, leader_type: type[Leader], follow: bool, last_index: int) -> None:
+        harness = Harness(last_index, follow=follow)
+        fresh_at: list[int] = []
+        harness.subscription.on("fresh", lambda: fresh_at.append(harness.subscription.position))
+        serve(harness, leader_type([1, 1, 1], unapplied=2, has_quorum=False))
+        harness.publish(1)
+        assert (harness.error, harness.is_complete, fresh_at) == (None, False, [])
+        serve(harness, leader_type([1, 1, 1, 2]))
+        assert harness.indexes == [1, 2, 3, 4][last_index:]
+        assert (harness.is_complete, set(fresh_at)) == ((False, {4}) if follow else (True, set()))
+
+    @pytest.mark.parametrize("snapshot_index", [0, 3])
+    def test_ends_while_log_grows(self, leader_type: type[Leader], snapshot_index: int) -> None:
+        harness = Harness(follow=False)
+        serve(harness, leader_type([1] * 3, unapplied=2))
+        assert not harness.is_complete
+        serve(harness, leader_type([1] * 9, snapshot_index=snapshot_index))
+        assert (harness.is_complete, harness.indexes) == (True, [1] if snapshot_index else [1, 2, 3])
+
+    @pytest.mark.parametrize("follow", [True, False])
+    def test_position_beyond_end(self, leader_type: type[Leader], follow: bool) -> None:
+        harness = Harness(3, follow=follow)
+        serve(harness, leader_type([1, 1]))
+        assert isinstance(harness.error, HistoryLostError)
+        assert "entry 3: it ends at entry 2" in str(harness.error)
+
+    @pytest.mark.parametrize("term", [1, 2])
+    def test_checks_term_if_nothing_is_new(self, leader_type: type[Leader], term: int) -> None:
+        harness = Harness(2, last_term=term, follow=False)
+        serve(harness, leader_type([1, 1]))
+        assert (harness.is_complete, isinstance(harness.error, HistoryLostError)) == (term == 1, term == 2)
+
+    @pytest.mark.parametrize(("last_index", "indexes"), [(0, [1, 2]), (5, [])])
+    def test_zmq_raft_ends_at_commit_index(
+        self, leader_type: type[Leader], last_index: int, indexes: list[int]
+    ) -> None:
+        harness = Harness(last_index, follow=False)
+        harness.driver.find_leader("1")
+        harness.driver.reply(harness.read_one(b"%"), Protocols.REQUEST_LOG_INFO, True, "1", 1, 1, 1, 2, 3, 0, 0)
+        serve(harness, leader_type([1, 1, 1], cluster_id=None))
+        assert (harness.is_complete, harness.indexes) == (True, indexes)
+
+    def test_oldest_in_fully_compacted_log(self, leader_type: type[Leader]) -> None:
+        harness = Harness("oldest", follow=False)
+        serve(harness, leader_type([1, 7], snapshot_index=2))
+        assert (harness.is_complete, harness.items, harness.subscription.start_term) == (True, [], 7)
+
+
+class TestReadIndex:
+    def test_entries_may_overtake_it(self) -> None:
+        harness = Harness()
+        harness.driver.cluster_info(harness.driver.read_one(b"^"), "1", is_leader=True, cluster_id="old")
+        read = harness.read_one(READ_INDEX)
+        harness.publish(5, 1)
+        harness.driver.reply(read, Protocols.READ_INDEX, 3, None)
+        harness.tick()
+        assert (harness.error, harness.subscription.is_fresh) == (None, True)
+
+    def test_is_needed_once_per_connection(self) -> None:
+        harness = Harness()
+        leader = WithoutPublisher([1])
+        serve(harness, leader, 0.5)
+        leader.has_quorum = False
+        serve(harness, leader, 0.5)
+        was_fresh = harness.subscription.is_fresh
+        harness.driver.session.reconnect(harness.driver.now)
+        serve(harness, leader, 0.5)
+        assert (was_fresh, harness.subscription.is_fresh) == (True, False)
+
+
 class TestEvents:
+    @pytest.mark.parametrize("last_term", [None, 1])
+    def test_stale_if_started_in_outage(self, last_term: int | None) -> None:
+        harness = Harness(1, last_term=last_term)
+        indexes: list[int] = []
+        harness.subscription.on("stale", indexes.append)
+        harness.advance(4.9 * IDLE_TIMEOUT_S)
+        assert indexes == []
+        for seconds in (0.2, 30):
+            harness.advance(seconds)
+            assert indexes == [1]
+
     def test_fresh_and_stale(self) -> None:
         harness, events = Harness(), []
         for name in ("fresh", "stale", "timeout"):

@@ -31,7 +31,13 @@ from zmqraft.client.io.streams import ChunkT, EntriesStream, EntryReader
 from zmqraft.client.io.submissions import Submissions
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.calls import apply_request, query_request
-from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, Snapshots, item_size
+from zmqraft.client.session.entries_request import (
+    ClusterEntriesRequest,
+    EntriesRequest,
+    LinearizableEntriesRequest,
+    Snapshots,
+    item_size,
+)
 from zmqraft.client.session.requests import (
     ClusterInfo,
     ClusterInfoRequest,
@@ -91,6 +97,16 @@ def without_member(peer_id: str, members: dict[str, str]) -> dict[str, str]:
     """Return the members, except ``peer_id``. Raises ConfigurationError if that id does not belong to a member."""
     check_member(peer_id, members)
     return {name: url for name, url in members.items() if name != peer_id}
+
+
+def _check_last_index(last_index: int | str) -> None:
+    if not isinstance(last_index, str):
+        check_integer("last_index", last_index, lowest=0)
+    elif last_index != "oldest":
+        raise LocalProtocolError(
+            f'last_index must be an integer or "oldest", not {last_index!r}. To get only new entries, pass the result '
+            "of a client's read_index()"
+        )
 
 
 def check_member(peer_id: str, members: Mapping[str, str]) -> None:
@@ -250,7 +266,8 @@ class LogClientBase:
             if not snapshots:
                 raise LocalProtocolError("snapshot_offset requires snapshots=True")
         accepted = Snapshots.WITH_STATE if snapshots else Snapshots.NONE
-        request_type = LinearizableEntriesRequest if linearizable else EntriesRequest
+        default_type = ClusterEntriesRequest if self._follows_leader else EntriesRequest
+        request_type = LinearizableEntriesRequest if linearizable else default_type
         request = request_type(self._secret, EntriesFlow(previous_index, count, snapshot_offset), snapshots=accepted)
         request.deadline = self._requester.deadline(timeout)
         return EntriesStream(self._driver, self._session, request)
@@ -425,21 +442,24 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
         *,
         last_index: int | Literal["oldest"] = 0,
         last_term: int | None = None,
+        follow: bool = True,
         snapshots: bool = False,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
-        if last_index != "oldest":
-            check_integer("last_index", last_index, lowest=0)
+        _check_last_index(last_index)
         if last_term is not None:
             check_integer("last_term", last_term, lowest=0)
         super().__init__(urls, options, **keywords)
         options = self._options
+        self._follow = follow
+        self._read_timeout = None if follow else options.timeout
         queue: ItemQueue[EntriesItem] = ItemQueue(self._driver)
         feed = Subscription(
             self._session,
             queue,
             last_index=last_index,
             last_term=last_term,
+            follow=follow,
             snapshots=self._accepted_snapshots if snapshots else Snapshots.NONE,
             idle_timeout_s=options.broadcast_timeout,
             retry_delay_s=options.election_grace_delay,
@@ -454,6 +474,12 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
         return max(self._reader.last_index, self._feed.start_index)
 
     @property
+    def last_term(self) -> int | None:
+        """The term of the entry at `last_index`, or None if it is unknown. Store both, and pass both to resume."""
+        term = self._reader.last_term
+        return self._feed.start_term if term is None else term
+
+    @property
     def last_update_log_index(self) -> int:
         """The highest index of an update made through this subscriber, or 0.
 
@@ -463,9 +489,33 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the subscriber is in contact with the cluster, and has caught up with its applied index."""
+        """Whether the subscriber is in contact with the cluster, and has caught up with its applied index.
+
+        A new leader must first confirm the end of the log with a read index, unless it runs zmq-raft.
+        """
         # The feed counts entries as delivered once they are in the queue, but the caller must also have read them.
         return self._feed.is_fresh and self.last_index >= self._feed.position
+
+    def _close(self) -> None:
+        if not self._follow and self.last_index < self._feed.end_index:
+            self._reader.is_closed = True
+        super()._close()
+
+    async def _get(self, read: Callable[[float | None], Awaitable[_T]], timeout: float | None) -> _T:
+        """Read outside of an iteration."""
+        try:
+            return await read(self._read_timeout if timeout is None else timeout)
+        except StopAsyncIteration:
+            raise EOFError(f"the log ended at entry {self.last_index}, and this subscriber has follow=False") from None
+
+    async def _next(self, read: Callable[[float | None], Awaitable[_T]]) -> _T:
+        """Read for an iteration. `close` ends only an endless one, since the end of any other means "complete"."""
+        try:
+            return await read(self._read_timeout)
+        except ClosedError:
+            if self._follow and self.closed:
+                raise StopAsyncIteration from None
+            raise
 
 
 class PeerSubBase(_Subscriber):

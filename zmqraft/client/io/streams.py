@@ -19,6 +19,7 @@ from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import ClosedError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
@@ -62,6 +63,10 @@ class EntryReader(Generic[ChunkT]):
     def __init__(self, queue: ItemQueue[EntriesItem], last_index: int) -> None:
         #: The index of the last entry returned, or of the snapshot once its last chunk has been returned.
         self.last_index = last_index
+        #: The term of that entry or snapshot, or None if none has been returned.
+        self.last_term: int | None = None
+        #: Any thread may set this, so that reads raise ClosedError even if entries are buffered.
+        self.is_closed = False
         self._queue = queue
         # The current batch, and the position of its first unread entry.
         self._batch = EntryBatch.empty(1)
@@ -71,11 +76,12 @@ class EntryReader(Generic[ChunkT]):
 
     def next_entry(self) -> LogEntry | None:
         """Return the next entry of the current batch, or None at its end."""
-        if self._position == len(self._batch):
+        if self._position == len(self._batch) or self.is_closed:
             return None
         entry = self._batch.entry(self._position)
         self._position += 1
         self.last_index = entry.index
+        self.last_term = entry.term
         return entry
 
     async def entry(self, timeout: float | None = None) -> LogEntry | ChunkT:
@@ -90,21 +96,25 @@ class EntryReader(Generic[ChunkT]):
 
     async def batch(self, timeout: float | None = None) -> EntryBatch | ChunkT:
         """Return the rest of the current batch, or the next batch or chunk."""
-        while self._position == len(self._batch):
+        while self._position == len(self._batch) or self.is_closed:
             chunk = await self._next_item(timeout)
             if chunk is not None:
                 return chunk
         rest = self._batch.slice(self._batch.first_index + self._position, self._batch.last_index)
         self._position = len(self._batch)
         self.last_index = rest.last_index
+        self.last_term = rest.term(len(rest) - 1)
         return rest
 
     async def _next_item(self, timeout: float | None) -> ChunkT | None:
         """Advance to the next batch. If the next item is a snapshot chunk, return it instead."""
+        if self.is_closed:
+            raise ClosedError(f"the reader was closed after entry {self.last_index}, before the end of the log")
         item = await self._queue.get(timeout)
         if isinstance(item, SnapshotChunk):
             if item.is_last:
                 self.last_index = item.index
+                self.last_term = item.term
             return cast(ChunkT, item)
         self._batch = item
         self._position = 0

@@ -32,7 +32,13 @@ from zmqraft.constants import (
     REQUEST_CONFIG,
     REQUEST_ENTRIES_TTL,
 )
-from zmqraft.errors import EntriesCompactedError, NotSupportedError, OutOfOrderError, RemoteProtocolError
+from zmqraft.errors import (
+    EntriesCompactedError,
+    HistoryLostError,
+    NotSupportedError,
+    OutOfOrderError,
+    RemoteProtocolError,
+)
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, Position, Received, SnapshotChunk, encode_position
 from zmqraft.protocol.schema import Protocols
 
@@ -42,6 +48,8 @@ _IDLE_S = 0.8 * REQUEST_ENTRIES_TTL
 _BUFFER_SIZE_MAX = 64 * 1024 * 1024
 #: Memory overhead per item, in bytes. It dominates when items are small.
 ITEM_OVERHEAD = 256
+#: The remedy in the messages of HistoryLostError.
+START_OVER = "discard what you have derived from the log, and read it from the start"
 
 
 class StreamSink(ResultSink, Protocol):
@@ -267,19 +275,48 @@ class LinearizableEntriesRequest(EntriesRequest):
 
     __slots__ = ()
 
+    def _needs_read_index(self, session: RequestContext) -> bool:
+        return not self.flow.least_index
+
     def prepare(self, session: RequestContext, now: float) -> bool:
-        if self.flow.least_index:
+        if not self._needs_read_index(session):
             return super().prepare(session, now)
+        self._streaming = False
         return _prepare_read(self, session, now)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        if self.flow.least_index:
+        if self._streaming or not self._needs_read_index(session):
             super().receive(frames, session, now)
             return
         index = _receive_read_index(self, frames, session, now)
-        if index:
-            self.flow.least_index = index
-            session.resend(self, now)
+        if not index:
+            return
+        if session.follows_leader and index < self.flow.previous_index:
+            session.fail(self, missing_entry_error(self.flow.previous_index, None, f"it ends at entry {index}"))
+            return
+        self.flow.least_index = index
+        session.resend(self, now)
+
+
+class ClusterEntriesRequest(LinearizableEntriesRequest):
+    """An entry stream that is linearizable unless the leader runs zmq-raft.
+
+    Without a read index, a stream ends at the leader's commit index, which can be far too low after an election.
+    """
+
+    __slots__ = ()
+
+    def _needs_read_index(self, session: RequestContext) -> bool:
+        return session.is_zmqraft and super()._needs_read_index(session)
+
+
+def missing_entry_error(index: int, term: int | None, reason: str) -> HistoryLostError:
+    """Return the error for a reader whose last entry is not in the log."""
+    entry = f"entry {index}" if term is None else f"entry {index} of term {term}"
+    return HistoryLostError(
+        f"the cluster's log does not contain {entry}: {reason}. If you have read that entry, the cluster was "
+        f"recovered, restored or replaced, so {START_OVER}"
+    )
 
 
 def _prepare_read(request: Request, session: RequestContext, now: float) -> bool:

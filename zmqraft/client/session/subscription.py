@@ -19,13 +19,15 @@ from zmqraft._logging import get_logger
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.session.entries_request import (
     ITEM_OVERHEAD,
+    START_OVER,
     EntriesRequest,
     ReadIndexRequest,
     Snapshots,
     StreamSink,
     item_size,
+    missing_entry_error,
 )
-from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
+from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest, Request
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.splicer import Splicer
 from zmqraft.errors import ConfigurationError, EntriesCompactedError, HistoryLostError, RemoteProtocolError
@@ -45,8 +47,9 @@ _POLL_DELAY_MIN_S = 0.005
 #: Maximum seconds between polls. A burst of writes must not outrun the entries that the leader retains in this time.
 _POLL_DELAY_MAX_S = 0.1
 
-#: The remedy in the messages of HistoryLostError.
-_START_OVER = "discard what you have derived from the log, and read it from the start"
+#: A lagging subscriber returns to the broadcast once a whole fetch is at most this fraction of its buffer. The margin
+#: keeps the buffer from overflowing again while the last gap is filled.
+_CAUGHT_UP_FRACTION = 0.25
 
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
@@ -180,12 +183,15 @@ class PeerBroadcast(Feed):
 
 
 class Subscription(Feed):
-    """An endless, ordered feed of the entries after ``last_index``.
+    """An ordered feed of the entries after ``last_index``.
 
     The session requests the publisher URL from the leader, and a SUB socket connects to it. At startup, and whenever
     there is a gap, a RequestEntries stream runs until it reaches the published entries. Gaps come from lost messages,
     from leader changes, and from entries that were dropped because of a slow consumer. Until a publisher's
     messages arrive, the feed *polls*: it repeats the stream even though no gap is known.
+
+    If published entries overflow their buffer, the feed is *lagging*. It would receive all further entries twice, and
+    might never catch up on a slow link. So it leaves the broadcast, and polls until it is near the end of the log.
 
     The feed ends with HistoryLostError if the cluster has been replaced, or if a leader lacks the last entry delivered.
 
@@ -194,6 +200,7 @@ class Subscription(Feed):
         sink: Receives entry batches and snapshot chunks.
         last_index: The index after which to start, or "oldest" to skip the entries that are compacted already.
         last_term: The term of the entry at that index, if known.
+        follow: Whether to wait for new entries. Otherwise, the feed ends where the log ended at its start.
         snapshots: The snapshots to deliver. Any other ends the feed with EntriesCompactedError.
         idle_timeout_s: Time without a message after which the session searches for the leader again.
         retry_delay_s: Delay before a failed request is retried.
@@ -208,6 +215,7 @@ class Subscription(Feed):
         *,
         last_index: int | Literal["oldest"],
         last_term: int | None = None,
+        follow: bool = True,
         snapshots: Snapshots = Snapshots.ALL,
         idle_timeout_s: float,
         retry_delay_s: float,
@@ -221,15 +229,22 @@ class Subscription(Feed):
         #: The index before the first entry. With "oldest", it advances as the feed learns what is compacted.
         self.start_index = 0 if last_index == "oldest" else last_index
         known_term = last_term if self.start_index else None  # Index 0 has no entry, so there is no term to verify.
+        #: The term of the entry at ``start_index``, if known.
+        self.start_term = known_term
         self._splicer = Splicer(self.start_index, buffer_size_max, known_term)
         self._history = _HistoryCheck(session, self._splicer, retry_delay_s)
-        self._has_failed = False
+        self._follow = follow
+        self._log_end = _LogEnd(session, self._splicer, retry_delay_s, follow=follow)
+        self._has_ended = False
         # The connection (`ClientSession.link`) on which the URL request was last answered, or 0 before any answer.
         self._url_link = 0
         # Whether the last leader has named a publisher, even if the subscriber has since disconnected from it.
         self._has_publisher = False
         # Whether no broadcast has arrived on the current SUB socket. A publisher may be named, but unreachable.
         self._is_polling = True
+        self._is_lagging = False
+        # The size of the last fetch that has completed during the current lag, in bytes.
+        self._previous_fetch_size = math.inf
         self._poll_delay_s = _POLL_DELAY_MIN_S
         self._length_check = _LengthCheck(position=0)
         self._fetch: _Fetch | None = None
@@ -241,6 +256,9 @@ class Subscription(Feed):
         self._has_last_index = False
         # Without a publisher, that knowledge expires at this time, unless another fetch has completed.
         self._poll_deadline = math.inf
+        # When to emit ``stale`` if the feed has never been fresh. None before the first tick, and after either event.
+        self._first_stale_at: float | None = None
+        self._has_reported_freshness = False
         #: Whether every entry that the cluster has applied has been delivered to the sink.
         self.is_fresh = False
 
@@ -248,6 +266,29 @@ class Subscription(Feed):
     def position(self) -> int:
         """The index of the last entry delivered to the sink."""
         return self._splicer.position
+
+    @property
+    def end_index(self) -> float:
+        """The index at which the feed ends. It is infinite while it is unknown, and if the feed follows the log."""
+        return self._log_end.final_index
+
+    @property
+    def _is_at_end(self) -> bool:
+        return self.position >= self.end_index
+
+    @property
+    def _is_held(self) -> bool:
+        """Whether delivery must wait, for the history check or for the index at which the feed ends."""
+        return self._history.is_pending or (self._log_end.is_pending and not self._follow)
+
+    @property
+    def _has_capacity(self) -> bool:
+        return super()._has_capacity and not self._is_at_end
+
+    def _deliver(self, item: EntriesItem | Broadcast, size: int) -> None:
+        if isinstance(item, EntryBatch) and item.last_index > self.end_index:
+            item = item.slice(item.first_index, int(self.end_index))
+        super()._deliver(item, size)
 
     def _on_broadcast(self, message: Broadcast) -> None:
         self._emit_pulse(message)
@@ -257,24 +298,28 @@ class Subscription(Feed):
         if last_applied > self._splicer.known_index:
             self._fetch_at = None
         self._splicer.observe_index(last_applied)
-        if batch:
-            self._splicer.add_published(batch)
+        if batch and not self._splicer.add_published(batch):
+            self._is_lagging = True
+            self._previous_fetch_size = math.inf
+        if self._is_lagging:
+            self._leave_broadcast()
 
     def on_disconnect(self) -> None:
         self._drop_publisher()
 
     def tick(self, now: float) -> None:
-        if self._session.closed or self._has_failed:
+        if self._session.closed or self._has_ended:
             return
         try:
             self._history.tick(now)
-            if not self._history.is_pending:
+            self._log_end.tick(now)
+            if not self._is_held:
                 self._tick_fetch(now)
         except HistoryLostError as error:
-            self._fail(error)
+            self._stop()
+            self._sink.set_exception(error)
             return
-        if self._history.is_pending:
-            # Nothing is delivered until the current leader has passed the history check.
+        if self._is_held:
             self._tick_publisher(now)
             self._update_freshness(now)
             return
@@ -283,6 +328,10 @@ class Subscription(Feed):
             if batch is None:
                 break
             self._deliver(batch, item_size(batch))
+        if self._is_at_end:
+            self._stop()
+            self._sink.set_result(None)
+            return
         self._tick_publisher(now)
         self._maybe_fetch(now)
         self._update_freshness(now)
@@ -290,39 +339,52 @@ class Subscription(Feed):
     def _update_freshness(self, now: float) -> None:
         if not self._has_publisher and now >= self._poll_deadline:
             self._has_last_index = False
-        is_fresh = self._has_last_index and not self._splicer.behind
-        if is_fresh and self._history.is_pending:
-            return  # An unverified leader cannot make a subscriber fresh.
+        is_fresh = self._has_last_index and not self._splicer.behind and not self._is_lagging
+        if self._log_end.is_pending:
+            is_fresh = False
+        elif is_fresh and self._history.is_pending:
+            is_fresh = self.is_fresh  # An unverified leader cannot make a subscriber fresh.
         if is_fresh is not self.is_fresh:
             self.is_fresh = is_fresh
-            if is_fresh:
-                self.emit("fresh")
-            else:
-                self.emit("stale", self._splicer.known_index)
+            self._report_freshness()
+        elif not self._has_reported_freshness:
+            if self._first_stale_at is None:
+                self._first_stale_at = now + self._query_timeout_s
+            elif now >= self._first_stale_at:
+                self._report_freshness()
+
+    def _report_freshness(self) -> None:
+        self._has_reported_freshness = True
+        self._first_stale_at = None
+        if self.is_fresh:
+            self.emit("fresh")
+        else:
+            self.emit("stale", self._splicer.known_index)
 
     def next_time(self) -> float | None:
-        if self._has_failed:
+        if self._has_ended:
             return None
-        if self._history.is_pending:
+        if self._is_held:
             times = [self._history.retry_at]
         elif self._fetch is None and self._fetch_needed:
             times = [self._fetch_at]
         else:
             times = []
+        times += [self._log_end.retry_at, self._first_stale_at]
         if self._url_query is None and self._received_at is not None:
             times.append(self._received_at + self._idle_timeout_s)
         if self.is_fresh and not self._has_publisher:
             times.append(self._poll_deadline)
         return min((at for at in times if at is not None), default=None)
 
-    def _fail(self, error: HistoryLostError) -> None:
-        self._has_failed = True
+    def _stop(self) -> None:
+        self._has_ended = True
         self.is_fresh = False
         self._drop_publisher()
         self._history.cancel()
+        self._log_end.cancel()
         if self._fetch is not None:
             self._session.cancel(self._fetch.request)
-        self._sink.set_exception(error)
 
     # --- publisher --------------------------------------------------------------------------------------------------
 
@@ -335,6 +397,13 @@ class Subscription(Feed):
         self._set_publisher(None)
         self._fetch_requested = True
 
+    def _leave_broadcast(self) -> None:
+        """Disconnect from the publisher, and stop the idle timeout. The return then works like the startup."""
+        self._drop_publisher()
+        self._is_polling = True
+        self._received_at = None
+        self._url_query = None
+
     def _set_publisher(self, url: str | None) -> None:
         if url != self.url:
             self.generation += 1
@@ -343,6 +412,8 @@ class Subscription(Feed):
 
     def _tick_publisher(self, now: float) -> None:
         """Request the publisher's URL at startup, after the idle timeout, and on each new connection to a leader."""
+        if self._is_lagging:
+            return
         if self._url_query is not None:
             if self._url_query.done:
                 self._handle_url(self._url_query, now)
@@ -373,7 +444,7 @@ class Subscription(Feed):
         self._fetch_at = None
         if query.error is not None:
             return
-        if self._session.link != self._url_link:
+        if self._follow and self._session.link != self._url_link:
             self._maybe_check_length(now)
         self._url_link = self._session.link
         url = _valid_url(query.result)
@@ -385,10 +456,8 @@ class Subscription(Feed):
         self._set_publisher(url)
 
     def _maybe_check_length(self, now: float) -> None:
-        """Ask a new leader for the length of its log, unless `_HistoryCheck` would detect a log that is too short."""
-        # The history check needs the term of the last entry, and a leader that supports ReadIndex.
-        has_history_check = self._splicer.term is not None and self._session.is_zmqraft
-        if has_history_check or self.position == 0 or self._length_check.is_reported:
+        """Ask a zmq-raft leader for the length of its log. Without a read index, a short log proves no loss."""
+        if self._session.is_zmqraft or self.position == 0 or self._length_check.is_reported:
             return
         self._length_check = _LengthCheck(self.position)
         request = LogInfoRequest(self._session.secret, self._length_check, now + self._query_timeout_s)
@@ -423,7 +492,9 @@ class Subscription(Feed):
         while fetch.items and self._has_capacity:
             item = self._splicer.add_fetched(fetch.items.popleft())
             if item is not None:
-                self._deliver(item, item_size(item))
+                size = item_size(item)
+                self._deliver(item, size)
+                fetch.delivered_size += size
                 self._fetch_at = None
                 self._poll_delay_s = 0.0
             fetch.request.consumed(self._session, now)
@@ -432,6 +503,7 @@ class Subscription(Feed):
         if fetch.done and not fetch.items:
             if fetch.error is None:
                 self._on_fetch_complete(now)
+                self._maybe_end_lag(fetch)
             elif isinstance(fetch.error, EntriesCompactedError) and not is_gap_filled:
                 self._on_compacted(fetch.error.last_index, fetch.error.last_term)
         elif is_gap_filled:
@@ -450,13 +522,30 @@ class Subscription(Feed):
             self._fetch_at = now + self._poll_delay_s
             self._poll_delay_s = min(2 * self._poll_delay_s or _POLL_DELAY_MIN_S, _POLL_DELAY_MAX_S)
 
+    def _maybe_end_lag(self, fetch: _Fetch) -> None:
+        """Return to the broadcast if this completed fetch has ended near the end of the log."""
+        if not self._is_lagging:
+            return
+        # A fetch has what was written during the previous one, so fetches shrink as the subscriber catches up.
+        size = fetch.delivered_size
+        is_short = size <= _CAUGHT_UP_FRACTION * self._buffer_size_max
+        # The link is idle for a round trip between fetches, so with a high latency, they never get that short.
+        has_stopped_shrinking = self._previous_fetch_size <= size <= self._buffer_size_max
+        self._previous_fetch_size = size
+        if is_short or has_stopped_shrinking:
+            self._is_lagging = False
+            self._has_last_index = False  # The log has grown during the fetch.
+
     def _on_compacted(self, index: int, term: int) -> None:
         """Handle a fetch that has refused the snapshot at ``index``.
 
         Raises:
             EntriesCompactedError: The consumer would miss entries.
         """
+        if self._is_at_end:
+            return
         if self._seeks_oldest:
+            self.start_term = term
             self.start_index = index
             self._splicer.skip_to(index, term)
         elif self.position < index:  # Otherwise, the broadcast has delivered the entries meanwhile.
@@ -503,6 +592,71 @@ class _LengthCheck:
         """Ignore the error. The check is repeated with the next leader."""
 
 
+class _LogEnd:
+    """Finds the end of the log, once per connection to a leader, and tells the splicer.
+
+    The commit index of a new or deposed leader can be far too low, so neither a fetch nor a broadcast marks the end. A
+    read index does, because a quorum confirms it. zmq-raft has none, so a feed that must end uses its commit index.
+    """
+
+    def __init__(self, session: ClientSession, splicer: Splicer, retry_delay_s: float, *, follow: bool) -> None:
+        #: Whether the current leader has yet to answer.
+        self.is_pending = True
+        #: Without ``follow``, the first answer. No leader is asked after that.
+        self.final_index = math.inf
+        #: When to repeat a request that has failed.
+        self.retry_at: float | None = None
+        self._session = session
+        self._splicer = splicer
+        self._retry_delay_s = retry_delay_s
+        self._follow = follow
+        # The connection (`ClientSession.link`) to which `is_pending` refers.
+        self._link = 0
+        self._query: _EndQuery | None = None
+
+    def tick(self, now: float) -> None:
+        """Ask the leader, or handle its answer.
+
+        Raises:
+            HistoryLostError: The log ends before the subscriber's position.
+        """
+        if self.final_index < math.inf:
+            return
+        session = self._session
+        if not session.ready:
+            self.retry_at = None
+            return
+        if session.link != self._link:
+            self.cancel()
+            self._link = session.link
+            self.is_pending = session.is_zmqraft or not self._follow
+        if self._query is not None:
+            if self._query.done:
+                self._handle_answer(self._query, now)
+        elif self.is_pending and (self.retry_at is None or now >= self.retry_at):
+            self.retry_at = None
+            self._query = _EndQuery(session, self._splicer)
+            session.start(self._query.request, now)
+
+    def cancel(self) -> None:
+        """Abandon the current request."""
+        if self._query is not None:
+            self._session.cancel(self._query.request)
+        self._query = None
+        self.retry_at = None
+
+    def _handle_answer(self, query: _EndQuery, now: float) -> None:
+        self._query = None
+        if query.error is not None:
+            self.retry_at = now + self._retry_delay_s
+            return
+        index = query.checked_index()
+        self.is_pending = False
+        self._splicer.observe_index(index)
+        if not self._follow:
+            self.final_index = index
+
+
 class _HistoryCheck:
     """Verifies that the log of each new leader contains the last entry delivered.
 
@@ -521,9 +675,8 @@ class _HistoryCheck:
         # The connection (`ClientSession.link`) to which `is_pending` refers.
         self._link = 0
         self._verified_cluster_id: str | None = None
-        # The two requests of a check: for the last entry delivered, and, if that entry does not arrive, a ReadIndex.
+        # The request for the last entry delivered.
         self._entry: _Fetch | None = None
-        self._read_index: _ReadIndex | None = None
 
     def tick(self, now: float) -> None:
         """Start or continue a check.
@@ -536,7 +689,7 @@ class _HistoryCheck:
             raise HistoryLostError(
                 f"this subscriber has followed cluster {session.cluster_id}, but now finds only another one. If the "
                 f"cluster was recovered or restored, resume with the index and term of your last entry, or "
-                f"{_START_OVER}. Otherwise, check the URLs"
+                f"{START_OVER}. Otherwise, check the URLs"
             )
         if session.link != self._link:
             self.cancel()
@@ -552,16 +705,14 @@ class _HistoryCheck:
             self._advance(now)
 
     def cancel(self) -> None:
-        """Abandon the requests of the current check."""
-        for query in (self._entry, self._read_index):
-            if query is not None:
-                self._session.cancel(query.request)
+        """Abandon the request of the current check."""
+        if self._entry is not None:
+            self._session.cancel(self._entry.request)
         self._entry = None
-        self._read_index = None
         self.retry_at = None
 
     def _advance(self, now: float) -> None:
-        """Take the next step: fetch the entry, compare it, or find out with ReadIndex whether it is lost."""
+        """Take the next step: fetch the entry, or compare it."""
         if self._entry is None:
             if self.retry_at is None or now >= self.retry_at:
                 self.retry_at = None
@@ -571,14 +722,9 @@ class _HistoryCheck:
             self._compare(self._entry.items[0])
             self.cancel()
             self.is_pending = False
-        elif self._entry.done and self._read_index is None:
+        elif self._entry.done:
             # The leader does not serve the entry. That proves no loss, because a new or deposed leader can lag behind.
-            # A read index does prove it, because a quorum confirms that the index covers every committed entry.
-            self._read_index = _ReadIndex()
-            self._session.start(self._read_index.request, now)
-        elif self._read_index is not None and self._read_index.done:
-            if self._read_index.error is None and self._read_index.result < self._splicer.position:
-                raise self._error(f"it ends at entry {self._read_index.result}")
+            # `_LogEnd` detects a log that is too short.
             self.cancel()
             self.retry_at = now + self._retry_delay_s
 
@@ -600,18 +746,28 @@ class _HistoryCheck:
         self._verified_cluster_id = self._session.link_cluster_id
 
     def _error(self, reason: str) -> HistoryLostError:
-        return HistoryLostError(
-            f"the cluster's log does not contain entry {self._splicer.position} of term {self._splicer.term}: "
-            f"{reason}. The cluster was recovered, restored or replaced, so {_START_OVER}"
-        )
+        return missing_entry_error(self._splicer.position, self._splicer.term, reason)
 
 
-class _ReadIndex(_StoringSink):
-    """A ReadIndex request and its sink."""
+class _EndQuery(_StoringSink):
+    """A request for the end of the log, and its sink."""
 
-    def __init__(self) -> None:
+    def __init__(self, session: ClientSession, splicer: Splicer) -> None:
         super().__init__()
-        self.request = ReadIndexRequest(self)
+        # The read index need not cover entries that are delivered after this moment.
+        self._position = splicer.position
+        self._term = splicer.term
+        self.request: Request = ReadIndexRequest(self) if session.is_zmqraft else LogInfoRequest(session.secret, self)
+
+    def checked_index(self) -> int:
+        """Return the last committed index. Raises HistoryLostError if it proves that delivered entries are lost."""
+        if isinstance(self.result, LogInfo):
+            _LengthCheck(self._position).set_result(self.result)
+            return self.result.commit_index
+        index: int = self.result
+        if index < self._position:
+            raise missing_entry_error(self._position, self._term, f"it ends at entry {index}")
+        return index
 
 
 class _Fetch(_StoringSink):
@@ -620,6 +776,8 @@ class _Fetch(_StoringSink):
     def __init__(self, session: ClientSession, position: int, snapshots: Snapshots, count: int | None = None) -> None:
         super().__init__()
         self.items: deque[EntriesItem] = deque()
+        #: The size of the items that the subscription has delivered, in bytes.
+        self.delivered_size = 0
         self.request = EntriesRequest(session.secret, EntriesFlow(position, count), self, snapshots)
 
     def put(self, item: EntriesItem, /) -> None:
