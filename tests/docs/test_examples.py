@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from support.command import replace_ports
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.testing import LocalCluster
@@ -21,7 +23,7 @@ def run(name: str, ports: dict[int, int], directory: Path) -> list[str]:
     program = directory / name
     program.write_text(replace_ports((EXAMPLES / name).read_text(encoding="utf-8"), ports), encoding="utf-8")
     result = run_process(*PYTHON, program, cwd=directory)
-    assert (result.returncode, NEW_CLUSTER_WARNING.sub("", result.stderr)) == (0, "")
+    assert (result.returncode, NEW_CLUSTER_WARNING.sub("", result.stderr)) == (0, ""), result.stderr
     return result.stdout.splitlines()
 
 
@@ -50,3 +52,9 @@ def test_log_import_resumes(tmp_path: Path) -> None:
                 for name in names:
                     producer.send(name)
             assert run("import_a_log.py", ports, tmp_path) == [str(counts)]
+    with LocalCluster(None, settings={"secret": "votes"}) as recreated:
+        with recreated.producer() as producer:
+            for _ in range(1600):
+                producer.send(b"Eve")
+        with pytest.raises(AssertionError, match="HistoryLostError"):
+            run("import_a_log.py", ports | ports_of(recreated), tmp_path)

@@ -136,6 +136,7 @@ def test_operations_commands(pages: Pages) -> None:
     numbers = [str(number) for number in range(1, 1001)]
     assert len(pages.run(line("seq")).splitlines()) == 1000
     assert pages.run(line("zmqraft log read -c")).splitlines() == numbers
+    assert pages.run(line("zmqraft log read --tail")).splitlines() == numbers[-10:]
     subscriber = pages.start(line("zmqraft log read -f"))
     assert [subscriber.readline() for _ in numbers] == numbers
     assert pages.run(line("zmqraft status")).count("leader") == 1

@@ -263,5 +263,18 @@ def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"skipping to index {index}\n"
 
 
+def test_uses_of_the_read_index() -> None:
+    page = (ROOT / "docs/log-subscribers.md").read_text(encoding="utf-8")
+    (lag,) = re.findall(r"measure the lag.*`(.*)`", page)
+    with LocalCluster(size=1) as cluster:
+        client = cluster.client()
+        client.request_update(b"old")
+        subscriber = cluster.subscriber(last_index=client.read_index())
+        assert cluster.client().request_update(b"new") == client.read_index()
+        assert eval(lag) == 1
+        assert subscriber.get(WAIT_TIMEOUT_S).data == b"new"
+        assert eval(lag) == 0
+
+
 def test_local_cluster_of_the_guide() -> None:
     exec(blocks("python")[3], {})
