@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pickle
 import random
+from collections import deque
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 import pytest
@@ -807,3 +809,155 @@ class TestPeerBroadcast:
         driver.reply(driver.read_one(b"*"), Protocols.REQUEST_BROADCAST_URL, url)
         broadcast.tick(driver.now)
         assert broadcast.generation == generation
+
+
+STEP_S = 0.1
+#: The number of entries that are written in each step.
+WRITE_COUNT = 10
+#: The number of entries that fit into the subscriber's buffer.
+BUFFER_COUNT = 200
+BACKLOG_COUNT = 3 * BUFFER_COUNT
+
+
+@dataclass
+class Stream:
+    request: Sent
+    position: int
+    end: int
+
+
+class SlowLink:
+    """A subscriber with a backlog, whose link carries ``capacity`` entries per step. Broadcasts and fetches share it.
+
+    Attributes:
+        carried_count: The number of entries that have crossed the link.
+        urls: The successive publishers of the subscriber.
+        events: The name of each event, and the subscriber's lag in entries at that time.
+    """
+
+    def __init__(self, cluster_id: str | None) -> None:
+        self.harness = Harness(buffer_size_max=batch(1, BUFFER_COUNT).size)
+        self.subscription = self.harness.subscription
+        self.leader = Leader([1] * BACKLOG_COUNT, cluster_id)
+        self.capacity = 14
+        self.carried_count = 0
+        self.urls: list[str | None] = [None]
+        self.events: list[tuple[str, int]] = []
+        self._published: deque[int] = deque()
+        self._stream: Stream | None = None
+        for name in ("fresh", "timeout"):
+            self.subscription.on(name, partial(self._record, name))
+
+    @property
+    def lag(self) -> int:
+        return len(self.leader.terms) - self.subscription.position
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / STEP_S)):
+            for _ in range(WRITE_COUNT):
+                self.leader.terms.append(1)
+                self._published.append(len(self.leader.terms))
+            self._answer()
+            count = self._publish(self.capacity // 2)
+            count += self._send_fetched(self.capacity - count)
+            count += self._publish(self.capacity - count)
+            self.carried_count += count
+            self.harness.advance(STEP_S)
+            if self.subscription.url != self.urls[-1]:
+                self.urls.append(self.subscription.url)
+        assert self.harness.error is None
+        assert self.harness.indexes == list(range(1, self.subscription.position + 1))
+
+    def _record(self, name: str) -> None:
+        self.events.append((name, self.lag))
+
+    def _answer(self) -> None:
+        for message in self.harness.read():
+            if message.type != b"<":
+                self.leader.reply(self.harness.driver, message)
+                continue
+            _, _, previous, count, *_ = Protocols.REQUEST_PACKED_ENTRIES.decode_request(
+                [b"<", SECRET, *message.arguments]
+            )
+            if count == 0:
+                self._stream = None
+            elif self._stream is None or self._stream.request.id != message.id:
+                self._stream = Stream(message, previous, len(self.leader.terms))
+
+    def _publish(self, count_max: int) -> int:
+        if self.subscription.url is None:
+            self._published.clear()
+        indexes = [self._published.popleft() for _ in range(min(count_max, len(self._published)))]
+        if indexes:
+            self.harness.publish(indexes[-1], indexes[0])
+        return len(indexes)
+
+    def _send_fetched(self, count_max: int) -> int:
+        stream = self._stream
+        if stream is None:
+            return 0
+        count = min(count_max, stream.end - stream.position)
+        stream.position += count
+        if stream.position == stream.end:
+            self._stream = None
+        status = MORE if self._stream else LAST
+        self.harness.entries(stream.request, status, stream.position - count + 1, stream.position)
+        return count
+
+
+class TestLag:
+    """A subscriber that is far behind leaves the broadcast, which would take bandwidth from its fetches."""
+
+    @pytest.fixture(params=["old", None], ids=["zmqraft", "zmq-raft"])
+    def link(self, request: pytest.FixtureRequest) -> SlowLink:
+        return SlowLink(request.param)
+
+    def test_catches_up_and_returns_to_broadcast_once(self, link: SlowLink) -> None:
+        link.run(30)
+        assert link.urls == [None, PUB_URL, None, PUB_URL]
+        assert link.lag == 0
+        assert link.subscription.is_fresh
+        assert link.carried_count < 1.05 * link.subscription.position
+
+    def test_is_fresh_only_at_the_end_and_never_times_out(self, link: SlowLink) -> None:
+        link.run(30)
+        ((name, lag),) = link.events
+        assert name == "fresh"
+        assert lag <= 2 * WRITE_COUNT  # These are published, but still on their way.
+
+    def test_stays_away_on_one_connection_while_link_is_too_slow(self, link: SlowLink) -> None:
+        link.capacity = WRITE_COUNT - 1
+        link.run(1)
+        connection = link.harness.driver.session.link
+        link.run(30)
+        assert link.urls == [None, PUB_URL, None]
+        assert link.events == []
+        assert link.harness.driver.session.link == connection
+
+    def test_stays_if_buffer_bridges_the_gap(self, link: SlowLink) -> None:
+        link.capacity = 10 * WRITE_COUNT
+        link.run(5)
+        assert link.urls == [None, PUB_URL]
+        assert link.lag == 0
+
+    def test_stalled_consumer_receives_nothing_until_it_reads(self, link: SlowLink) -> None:
+        link.capacity = 10 * WRITE_COUNT
+        link.run(2)
+        read_count = len(link.harness.items)
+        link.harness.slow = True
+        link.run(5)
+        carried_count = link.carried_count
+        link.run(5)
+        assert link.carried_count == carried_count
+        assert not link.subscription.is_fresh
+        link.harness.slow = False
+        for item in link.harness.items[read_count:]:
+            link.harness.take(item)
+        link.run(5)
+        assert link.urls == [None, PUB_URL, None, PUB_URL]
+        assert link.lag == 0
+
+    def test_notices_silent_publisher_after_return(self, link: SlowLink) -> None:
+        link.run(30)
+        link.harness.advance(2)
+        assert link.events[-1] == ("timeout", 0)

@@ -52,8 +52,8 @@ class Splicer:
         """Record that a peer has applied the entry at ``index``."""
         self.known_index = max(self.known_index, index)
 
-    def add_published(self, batch: EntryBatch) -> None:
-        """Buffer published entries until `take` returns them."""
+    def add_published(self, batch: EntryBatch) -> bool:
+        """Buffer published entries until `take` returns them. Return False if they do not fit."""
         self.observe_index(batch.last_index)
         # Skip the entries that are already buffered or returned.
         if self._buffered:
@@ -62,11 +62,13 @@ class Splicer:
             first_unseen = max(batch.first_index, self.position + 1)
         unseen = batch.slice(first_unseen, batch.last_index)
         if not unseen:
-            return
+            return True
         fits = self._buffered_size + unseen.size <= self._buffer_size_max
-        if fits or not self._buffered:
-            self._buffered.append(unseen)
-            self._buffered_size += unseen.size
+        if self._buffered and not fits:
+            return False
+        self._buffered.append(unseen)
+        self._buffered_size += unseen.size
+        return True
 
     def take(self) -> EntryBatch | None:
         """Return the next buffered entries, or None if there are none or a gap precedes them."""

@@ -47,10 +47,6 @@ _POLL_DELAY_MIN_S = 0.005
 #: Maximum seconds between polls. A burst of writes must not outrun the entries that the leader retains in this time.
 _POLL_DELAY_MAX_S = 0.1
 
-#: A lagging subscriber returns to the broadcast once a whole fetch is at most this fraction of its buffer. The margin
-#: keeps the buffer from overflowing again while the last gap is filled.
-_CAUGHT_UP_FRACTION = 0.25
-
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
 
@@ -527,12 +523,10 @@ class Subscription(Feed):
         if not self._is_lagging:
             return
         # A fetch has what was written during the previous one, so fetches shrink as the subscriber catches up.
-        size = fetch.delivered_size
-        is_short = size <= _CAUGHT_UP_FRACTION * self._buffer_size_max
-        # The link is idle for a round trip between fetches, so with a high latency, they never get that short.
-        has_stopped_shrinking = self._previous_fetch_size <= size <= self._buffer_size_max
-        self._previous_fetch_size = size
-        if is_short or has_stopped_shrinking:
+        # They level off at a size that depends on the latency, so a fixed threshold might never be reached.
+        has_stopped_shrinking = fetch.delivered_size >= self._previous_fetch_size
+        self._previous_fetch_size = fetch.delivered_size
+        if has_stopped_shrinking and fetch.delivered_size <= self._buffer_size_max:
             self._is_lagging = False
             self._has_last_index = False  # The log has grown during the fetch.
 
