@@ -59,6 +59,7 @@ class _ChannelDriver:
 
     #: The simulator suspends even the callers that would block.
     is_blocking = False
+    has_tasks = False
 
     def __init__(self, process: Process, channel: Channel, *, has_blocking_path: bool) -> None:
         self._process, self._driver, self._session = process, channel.driver, channel.session

@@ -22,6 +22,7 @@ import zmqraft.asyncio
 import zmqraft.client
 from support.command import WAIT_TIMEOUT_S
 from support.process import open_descriptors
+from zmqraft.protocol.contexts import ClientContext, start_context
 
 #: Synchronous methods that return a stream or another client.
 _STREAMS = {"options", "request_entries"}
@@ -118,9 +119,9 @@ async def _without_leaked_tasks(scenario: Coroutine[Any, Any, None]) -> None:
 @contextlib.contextmanager
 def no_leaks(count_descriptors: bool = True) -> Any:
     """Fail if the block leaks client threads or, optionally, file descriptors."""
-    zmq.Context.instance()  # opens descriptors that stay open
-    with contextlib.closing(zmq.Context.instance().socket(zmq.DEALER)):
-        pass
+    # These open descriptors that stay open. Fake peers use pyzmq's shared context.
+    start_context(zmq.Context.instance())
+    start_context(ClientContext.instance())
     # A full collection takes longer than most tests, so let the later ones skip the objects that exist by now.
     gc.collect()
     gc.freeze()

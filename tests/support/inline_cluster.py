@@ -166,6 +166,7 @@ class _Connection:
     """Both the session and the driver of a client. Every call completes at once, and its clock stands still."""
 
     is_blocking = True
+    has_tasks = False
     closed = False
 
     def __init__(self, cluster: InlineCluster) -> None:

@@ -53,7 +53,8 @@ class ClientOptions:
         buffer_size_max: The maximum size of a subscriber's buffer for a slow consumer. Entries that arrive before
             their predecessors have a second buffer of the same size.
         socket_options: ZeroMQ options for every socket, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
-        context: The ZeroMQ context. Defaults to ``zmq.Context.instance()``.
+        context: The ZeroMQ context. By default, the clients of a process share one that allows as many sockets as
+            libzmq can have. In your own, ``zmq.MAX_SOCKETS`` must allow three sockets per connection.
 
     Raises:
         ConfigurationError: A value is invalid.

@@ -1,4 +1,4 @@
-"""Keeps libzmq from aborting the process when a context starts.
+"""The ZeroMQ contexts of clients, and a way to start a context that keeps libzmq from aborting the process.
 
 A context starts its threads with its first socket, and aborts if descriptors or threads have run out. So contexts start
 before the first call, which may come under load, and only after a check that raises an exception instead.
@@ -11,7 +11,7 @@ import os
 import threading
 import time
 import weakref
-from typing import Any
+from typing import Any, Self, cast
 
 import zmq
 
@@ -23,6 +23,26 @@ _DESCRIPTORS_PER_THREAD = 3
 _RELEASE_MS_MAX = 1000
 
 _started: weakref.WeakSet[zmq.Context[Any]] = weakref.WeakSet()
+#: By class and process id. A forked child keeps its parent's contexts, so that their finalizers do not run.
+_instances: dict[tuple[type, int], ClientContext] = {}
+
+
+class ClientContext(zmq.Context[zmq.Socket[bytes]]):
+    """The default context of clients. Each subclass has a separate instance.
+
+    pyzmq's shared context allows only 1,023 sockets, or 170 subscribers, and its first socket makes that limit final.
+    """
+
+    @classmethod
+    def instance(cls, io_threads: int = 1) -> Self:
+        """Return the context of this process. This takes no lock, since a fork could leave one held."""
+        key = (cls, os.getpid())
+        if key not in _instances:
+            context = cls(io_threads)
+            context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
+            if _instances.setdefault(key, context) is not context:
+                context.term()  # Another thread was first.
+        return cast(Self, _instances[key])
 
 
 def start_context(context: zmq.Context[Any]) -> None:

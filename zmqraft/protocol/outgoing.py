@@ -13,6 +13,7 @@ import contextlib
 import enum
 import itertools
 import math
+import os
 import socket
 import struct
 import sys
@@ -22,7 +23,7 @@ from typing import Any, Protocol
 import zmq
 
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol.connections import read_tcp_info
+from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, read_tcp_info
 from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, endpoint_of
 from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
@@ -403,7 +404,7 @@ class OutgoingConnection:
             self.established += 1
             self.setup_s = now - self._started_at
         elif event == zmq.EVENT_CONNECT_RETRIED:
-            self._attempt_failed(Failure.REFUSED, now)
+            self._attempt_failed(self._diagnose_connect(), now)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self._attempt_failed(Failure.KEY_REFUSED if self._keys else Failure.HUNG_UP, now)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
@@ -414,6 +415,16 @@ class OutgoingConnection:
             self._back_off(Failure.LOST, now)
         elif event == zmq.EVENT_DISCONNECTED:
             self._attempt_failed(self._diagnose_disconnect(), now)
+
+    def _diagnose_connect(self) -> Failure:
+        """Return why a TCP connect has failed. libzmq reports a lack of descriptors like a refusal."""
+        try:
+            os.close(os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            if error.errno in NO_DESCRIPTOR_ERRORS:
+                self._detail = str(error.strerror)
+                return Failure.NO_SOCKET
+        return Failure.REFUSED
 
     def _diagnose_disconnect(self) -> Failure:
         """Return the most likely reason why the server closed the connection during the handshake."""

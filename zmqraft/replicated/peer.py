@@ -29,7 +29,7 @@ from zmqraft.config.loading import (
     with_env_defaults,
 )
 from zmqraft.config.settings import ObjectLimits, Settings
-from zmqraft.errors import RequestTimeoutError, shown
+from zmqraft.errors import shown
 from zmqraft.replicated.caller.call_queue import QUERY
 from zmqraft.replicated.caller.calls import (
     TIMEOUT,
@@ -37,6 +37,7 @@ from zmqraft.replicated.caller.calls import (
     CallerBase,
     check_not_in_command,
     client_options,
+    no_change_error,
     timeout_seconds,
 )
 from zmqraft.replicated.caller.direct import CallThread
@@ -385,7 +386,7 @@ class RevisionIterator:
         try:
             while True:
                 channel.check()
-                problem = ""
+                problem = None
                 try:
                     if channel.has_caught_up:
                         definition = self._view.definition(self._path)
@@ -397,11 +398,9 @@ class RevisionIterator:
                             self._last_revision = revision
                             return revision
                 except UpgradePendingError as error:
-                    problem = f" ({error})"
+                    problem = str(error)
                 if channel.driver.now() >= deadline:
-                    raise RequestTimeoutError(
-                        f"no change of {self._path} has arrived within {self._timeout:g} s{problem}"
-                    )
+                    raise no_change_error(self._path, self._timeout, channel.problem or problem)
                 await signal.wait(deadline)
         finally:
             del channel.watchers[wake_up]

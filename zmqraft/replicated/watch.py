@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -18,11 +19,11 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.waiting import run
+from zmqraft.client.io.waiting import TimeSlice, run
 from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
 from zmqraft.replicated import messages
 from zmqraft.replicated.caller.call_queue import Call
-from zmqraft.replicated.caller.calls import Channel, timeout_seconds
+from zmqraft.replicated.caller.calls import Channel, no_change_error, timeout_seconds
 from zmqraft.replicated.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import KeyRange, decode_key, key_range, prefix_range
@@ -185,11 +186,11 @@ class _ChangeFeed:
         self._response_count = 0
         self._is_reading = False
         self._process_id = os.getpid()
+        self._time_slice = TimeSlice()
 
     async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
         """Return the next change, and wait for it if necessary. ``is_blocking`` is false for ``async for``."""
         channel = self._channel
-        space, codec, keys, _, _ = self._selection
         channel.check()
         channel.check_statement("for", is_blocking=is_blocking)
         if self._process_id != channel.process_id:
@@ -198,9 +199,11 @@ class _ChangeFeed:
             self._reply = None
             self._is_reading = False
         if self._is_reading:
-            raise RuntimeError(f"only one task or thread at a time can read a watch of {space}")
+            raise RuntimeError(f"only one task or thread at a time can read a watch of {self._selection.space}")
         self._is_reading = True
         try:
+            if channel.driver.has_tasks and self._changes and time.monotonic() >= self._time_slice.ends_at:
+                await self._time_slice
             deadline = channel.driver.now() + self._timeout
             while not self._changes:
                 await self._fetch(deadline)
@@ -210,6 +213,10 @@ class _ChangeFeed:
                     raise self._timeout_error()
         finally:
             self._is_reading = False
+        return self._pop_change()
+
+    def _pop_change(self) -> Change[Any, Any]:
+        space, codec, keys, _, _ = self._selection
         mod_revision, key, record = self._changes[0]
         # These ranges hold the keys that Python could not compare with the bounds of the watch, because of their type.
         for incomparable in keys.incomparable:
@@ -338,9 +345,8 @@ class _ChangeFeed:
                 raise reply.outcome
 
     def _timeout_error(self) -> RequestTimeoutError:
-        reason = self._channel.session.postponement
-        message = f"no change of {self._selection.space} has arrived within {self._timeout:g} s"
-        return RequestTimeoutError(message if reason is None else f"{message} ({reason})")
+        problem = self._channel.problem or self._channel.session.postponement
+        return no_change_error(self._selection.space, self._timeout, problem)
 
     def _start(self, operation: Operation) -> _Reply:
         """Send a request, or join an identical request of another watch. Return the pending reply."""

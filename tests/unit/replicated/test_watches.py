@@ -59,7 +59,7 @@ class WatchedLog:
         self._entry_size_max = entry_size_max
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None, submit=self._submit)))
+        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None, search_problem=None, submit=self._submit)))
         self._channel.driver = cast(
             Any,
             SimpleNamespace(
@@ -68,6 +68,7 @@ class WatchedLog:
                 call=operator.call,
                 new_signal=self._new_signal,
                 is_blocking=True,
+                has_tasks=False,
             ),
         )
         self._pending: list[Call] = []

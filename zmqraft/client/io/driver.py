@@ -29,7 +29,7 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Feed
 from zmqraft.errors import ClosedError, ConfigurationError
-from zmqraft.protocol.contexts import start_context
+from zmqraft.protocol.contexts import ClientContext, start_context
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
 
@@ -88,7 +88,7 @@ class Driver(ABC):
         # Arrival times of the last complete reply and broadcast.
         self._replied_at = -math.inf
         self._published_at = -math.inf
-        self._context = options.context or zmq.Context.instance()
+        self._context = options.context or ClientContext.instance()
         start_context(self._context)
         # The values of ``session.link``, ``session.poll_urls`` and ``feed.generation`` for which the current
         # connections were opened. When one of these values changes, the corresponding connections are replaced.
@@ -97,6 +97,7 @@ class Driver(ABC):
         self._generation = 0
         # The URLs and failures about which a warning has been logged.
         self._reported: set[tuple[str, Failure]] = set()
+        self._has_reported_limit = False
         session.diagnose = self._diagnose
         if options.socket_options:
             # Try the options on a throwaway socket, so that invalid options raise in the client's constructor.
@@ -407,6 +408,17 @@ class Driver(ABC):
             if dealer.failure is None or self._session.request_count:
                 active.append(dealer)
         self._next_advance_at = min((connection.deadline for connection in active), default=math.inf)
+        self._report_limit(active)
+
+    def _report_limit(self, connections: list[ZmqSocketBase]) -> None:
+        """Warn once if this process cannot open a socket. Otherwise, that would look like a fault of the cluster."""
+        for connection in connections:
+            if connection.failure is Failure.NO_SOCKET and not self._has_reported_limit:
+                self._has_reported_limit = True
+                advice = "; close some clients, or raise the limit of file descriptors (ulimit -n)"
+                if not isinstance(self._context, ClientContext):
+                    advice += f" or zmq.MAX_SOCKETS of the context ({self._context.get(zmq.MAX_SOCKETS)!r})"
+                _log.warning("%s", connection.explain(Failure.NO_SOCKET, advice))
 
     def _advance_dealer(self, dealer: ZmqSocketBase, now: float) -> None:
         session = self._session

@@ -171,8 +171,11 @@ class LeaseKeeper:
         if not has_outcome:
             if self._is_queued:
                 raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
-            cause = self._last_failure or "no response from a leader"
-            raise RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
+            problem = self._session.search_problem or getattr(self._last_failure, "problem", None)
+            cause = problem or self._last_failure or "no response from a leader"
+            error = RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
+            error.problem = problem
+            raise error
         # `loss` also notices overdue renewals, and records that in `_error`. Raise the recorded error, which keeps its
         # class: `acquire` retries after a LeaseLostError, but must not retry after a LockTimeoutError, for example.
         if self.loss() is not None:

@@ -361,6 +361,17 @@ class CallSession(ClientSession):
         for rpc in remote_rpcs:
             self.remove(rpc)
             self._send(rpc, now)
+        self.search_problem = None
+        self._end_outage()
+
+    @property
+    def _is_local_leader(self) -> bool:
+        return self.routing is not None and self.routing.submit is not None
+
+    def _on_search_failure(self, now: float) -> None:
+        # A search that began before this member was elected cannot succeed, since a member never connects to itself.
+        if not self._is_local_leader:
+            super()._on_search_failure(now)
 
     def on_applied(self) -> None:
         """Complete the calls whose effects the local replica has now applied."""
@@ -751,9 +762,8 @@ class CallSession(ClientSession):
         """Fail the overdue calls. If all calls have the same timeout and succeed, this runs about once per timeout."""
         # Remove all overdue calls before failing any, because their sinks may submit new calls.
         overdue = self._remove_overdue(now)
-        is_local_leader = self.routing is not None and self.routing.submit is not None
         problem = None
-        if overdue and not is_local_leader:
+        if overdue and not self._is_local_leader:
             problem = self.explain()
         for call, waiting in overdue:
             call.time_out(waiting, problem if self.held_by is None else self.held_by())

@@ -412,6 +412,11 @@ class Node:
                     logger.error("%s: cannot take over: %s", self.id, logged, exc_info=cause)
         logger.warning("%s: this process has taken over the peer", self.id)
 
+    @property
+    def search_problem(self) -> str | None:
+        """Why the started node finds no leader, if it is looking for one."""
+        return self._session.search_problem
+
     def _explain_wait(self) -> Routine[None]:
         """Keep `problem` current until the node has started."""
         logged = None

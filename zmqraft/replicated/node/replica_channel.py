@@ -139,6 +139,11 @@ class ReplicaChannel(Channel):
         self._reader_id = os.getpid()
         self.view.is_starting = False
 
+    @property
+    def problem(self) -> str | None:
+        # The node always needs the leader, while this channel's session may have been idle since an earlier outage.
+        return self.node.search_problem if self.has_caught_up else self._problem()
+
     def _problem(self) -> str:
         return self.node.problem or "no leader has responded, or the data is still loading"
 

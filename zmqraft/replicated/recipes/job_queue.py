@@ -654,6 +654,25 @@ class _SetAsidePass:
         self._wasted_seconds = 0.0
 
 
+class _AsyncWorker(AsyncIterator[_T]):
+    """Keeps a cancelled read from ending the iteration. That ends a worker's generator, so another one replaces it."""
+
+    def __init__(self, start: Callable[[], AsyncGenerator[_T]]) -> None:
+        self._start = start
+        self._generator = start()
+
+    async def __anext__(self) -> _T:
+        try:
+            return await anext(self._generator)
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                self._generator = self._start()
+            raise
+
+    async def aclose(self) -> None:
+        await self._generator.aclose()
+
+
 class Consumer(Generic[_T]):
     """The result of `JobQueue.consume`. Each loop over it is one worker, which runs on a copy of this object.
 
@@ -704,7 +723,7 @@ class Consumer(Generic[_T]):
             run(deliveries.aclose())
 
     def __aiter__(self) -> AsyncIterator[Delivery[_T]]:
-        return copy.copy(self)._deliveries(is_blocking=False)
+        return _AsyncWorker(lambda: copy.copy(self)._deliveries(is_blocking=False))
 
     async def _deliveries(self, *, is_blocking: bool) -> AsyncGenerator[Delivery[_T]]:
         self._channel.check()
