@@ -30,8 +30,8 @@ changed = asyncio.Condition()
 async def read_after(index: int) -> list[LogEntry]:
     """Wait for the entries after an index. They come from memory if possible, and otherwise from the cluster."""
     async with changed:
-        await changed.wait_for(lambda: recent and recent[-1].index > index)
-    start = index + 1 - recent[0].index
+        await changed.wait_for(lambda: app.state.last_index > index)
+    start = len(recent) - (app.state.last_index - index)
     if start >= 0:
         return list(islice(recent, start, start + BATCH_SIZE))
     return await fetch(index, BATCH_SIZE)
@@ -42,24 +42,30 @@ async def fetch(index: int, count: int) -> list[LogEntry]:
         return [entry async for entry in entries]
 
 
-def event_id(entry: LogEntry) -> str:
-    return f"{entry.index}-{entry.term}"
+async def id_at(index: int) -> str | None:
+    """Return the event id for an index. It is another id or None if the log lacks that entry."""
+    try:
+        entries = await fetch(index - 1, 1)
+    except EntriesCompactedError as error:  # the term of the last compacted entry is still known
+        return f"{error.last_index}-{error.last_term}"
+    return f"{index}-{entries[0].term}" if entries else None
 
 
 def message(entry: LogEntry) -> str:
-    return f"id: {event_id(entry)}\ndata: {json.dumps(entry.data.decode(errors='replace'))}\n\n"
+    return f"id: {entry.index}-{entry.term}\ndata: {json.dumps(entry.data.decode(errors='replace'))}\n\n"
 
 
 async def stream(last_id: str | None) -> AsyncIterator[str]:
     try:
         index = int(last_id.split("-")[0]) if last_id else await app.state.client.read_index()
-        entries = await fetch(index - 1, 1)
-        if not entries or last_id not in (None, event_id(entries[0])):
+        start_id = await id_at(index)
+        if last_id not in (None, start_id):
             raise HistoryLostError(f"the log has no event {last_id}")
-        yield f"id: {event_id(entries[0])}\nevent: start\ndata:\n\n"  # a position, even before the first event
-        while entries := await read_after(entries[-1].index):
+        yield f"id: {start_id}\nevent: start\ndata:\n\n"  # a position, even before the first event
+        while entries := await read_after(index):
+            index = entries[-1].index
             yield "".join(message(entry) for entry in entries if entry.is_state)  # waits for a slow browser
-    except (EntriesCompactedError, HistoryLostError):
+    except HistoryLostError:
         yield "event: reset\ndata:\n\n"
 
 
@@ -77,14 +83,16 @@ async def main(port: int) -> None:
     server = uvicorn.Server(uvicorn.Config(app, port=port, timeout_graceful_shutdown=1))
     async with (
         ZmqRaftClient.from_config("cluster.yaml") as client,
-        ZmqRaftSubscriber.from_config("cluster.yaml", last_index=await client.read_index() - 1) as subscriber,
+        ZmqRaftSubscriber.from_config("cluster.yaml", last_index=await client.read_index()) as subscriber,
         asyncio.TaskGroup() as tasks,  # an error of the subscriber also ends the server
     ):
         app.state.client = client
+        app.state.last_index = subscriber.last_index
         tasks.create_task(server.serve())
         async for batch in subscriber.batches():
             async with changed:
                 recent.extend(batch)
+                app.state.last_index = batch.last_index
                 changed.notify_all()
 
 

@@ -484,6 +484,9 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
         return self
 
     async def __anext__(self) -> LogEntry | ChunkT:
+        # Most entries come from a batch that has already arrived, which needs no further coroutine.
+        if monotonic() < self._reader.time_slice.ends_at and (entry := self._reader.next_entry()) is not None:
+            return entry
         return await self._next(self._reader.entry)
 
 

@@ -94,6 +94,7 @@ class TestEntries:
         reader.entries(message, LAST, 51, 51)
         assert reader.indexes == list(range(1, 52))
         assert reader.sink.result is None
+        assert arguments(driver.read_one(b"<")) == (51, 0, None)  # The peer would wait for three acknowledgements.
         reader.take(4)
         assert driver.read() == []
 

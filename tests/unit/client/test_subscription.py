@@ -957,6 +957,17 @@ class TestLag:
         assert link.urls == [None, PUB_URL, None, PUB_URL]
         assert link.lag == 0
 
+    def test_keeps_searching_for_a_leader_without_a_fetch(self) -> None:
+        harness = Harness(5, last_term=1, buffer_size_max=1)
+        harness.driver.find_leader()
+        harness.driver.reply(harness.read_one(b"*"), Protocols.REQUEST_BROADCAST_URL, PUB_URL)
+        harness.tick()
+        harness.publish(20, 20)
+        harness.publish(21, 21)
+        for _ in range(30):
+            harness.advance(1)
+        assert harness.driver.session.request_count == 1
+
     def test_notices_silent_publisher_after_return(self, link: SlowLink) -> None:
         link.run(30)
         link.harness.advance(2)

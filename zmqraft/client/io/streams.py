@@ -71,7 +71,7 @@ class EntryReader(Generic[ChunkT]):
         # The current batch, and the position of its first unread entry.
         self._batch = EntryBatch.empty(1)
         self._position = 0
-        self._time_slice = queue.time_slice
+        self.time_slice = queue.time_slice
         _readers.add(self)
 
     def next_entry(self) -> LogEntry | None:
@@ -86,8 +86,8 @@ class EntryReader(Generic[ChunkT]):
 
     async def entry(self, timeout: float | None = None) -> LogEntry | ChunkT:
         """Return the next entry or chunk. For the errors, see `ItemQueue.get`."""
-        if monotonic() >= self._time_slice.ends_at:
-            await self._time_slice
+        if monotonic() >= self.time_slice.ends_at:
+            await self.time_slice
         while (entry := self.next_entry()) is None:
             chunk = await self._next_item(timeout)
             if chunk is not None:
@@ -151,6 +151,9 @@ class EntriesStream(Generic[ChunkT]):
         return self
 
     async def __anext__(self) -> LogEntry | ChunkT:
+        # Most entries come from a batch that has already arrived, which needs no further coroutine.
+        if monotonic() < self._reader.time_slice.ends_at and (entry := self._reader.next_entry()) is not None:
+            return entry
         return await self._reader.entry()
 
     async def next_batch(self) -> EntryBatch | ChunkT:

@@ -211,8 +211,10 @@ class EntriesRequest(Request):
             session.send([self.id, *self._encode(received.acknowledgement, session)], self)
             session.await_reply(self, now)
         if received.finished:
-            # Unless the peer has ended the stream itself, the stream stays open, so that `on_remove` stops it.
-            self._streaming = status != ENTRIES_LAST
+            # `on_remove` must stop a stream that the peer still holds, because a connection may have only a few. That
+            # includes a stream that has sent its last reply, but waits for acknowledgements.
+            owes_acknowledgements = any(acknowledgement for _, acknowledgement in self._buffered)
+            self._streaming = status != ENTRIES_LAST or owes_acknowledgements
             session.finish(self, None)
         elif received.repeated:
             # The reply is a duplicate, and acknowledging it could make the peer start yet another stream. So stop the

@@ -409,6 +409,9 @@ class Subscription(Feed):
     def _tick_publisher(self, now: float) -> None:
         """Request the publisher's URL at startup, after the idle timeout, and on each new connection to a leader."""
         if self._is_lagging:
+            if not self._session.ready and not self._session.request_count:
+                # Only a request keeps the session searching for the leader, which a history check waits for.
+                self._session.start(LogInfoRequest(self._session.secret), now)
             return
         if self._url_query is not None:
             if self._url_query.done:
