@@ -17,7 +17,9 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
 from support.process import PYTHON, Process, resident_kib
 from support.process_cluster import ProcessCluster
+from support.totals import Totals
 from zmqraft import ZmqRaftProducer
+from zmqraft.testing import LocalCluster
 
 EXAMPLE = Path(__file__).parents[2] / "examples/streaming/web.py"
 CLIENT_COUNT = int(os.environ.get("ZMQRAFT_SSE_CLIENTS", "5"))
@@ -130,3 +132,17 @@ def test_position_in_another_log_resets_the_browser(site: Site) -> None:
     index, term = map(int, Listener(site).last_id.split("-"))
     for last_id in (f"{index}-{term + 1}", f"{index + 1}-{term}", f"{index + 100}-{term}"):
         Listener(site, last_id, first_event="reset")
+
+
+def test_worker_starts_at_the_end_of_a_snapshot(tmp_path: Path) -> None:
+    with LocalCluster(Totals, size=1) as cluster, Site(tmp_path, 1) as site:
+        shutil.copy(cluster.config, tmp_path / "web/cluster.yaml")
+        client = cluster.client()
+        client.request_update(b"1")
+        cluster.leader().compact()
+        site.start_worker()
+        index, term = map(int, Listener(site).last_id.split("-"))
+        Listener(site, f"{index - 1}-{term}", first_event="reset")
+        listener = Listener(site, f"{index}-{term}")
+        client.request_update(b"2")
+        listener.expect(["2"])

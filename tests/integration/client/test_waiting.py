@@ -89,7 +89,7 @@ def test_batches_survive_a_cancelled_read(scripted: FakePeers) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("kind", ["entries", "batches", "stream", "send"])
+@pytest.mark.parametrize("kind", ["get", "entries", "batches", "stream", "send"])
 def test_busy_task_lets_others_run_and_can_be_cancelled(
     scripted: FakePeers, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
@@ -100,7 +100,12 @@ def test_busy_task_lets_others_run_and_can_be_cancelled(
             subscriber = await stack.enter_async_context(ZmqRaftSubscriber(scripted.urls, secret=SECRET))
             producer = await stack.enter_async_context(ZmqRaftProducer(scripted.urls, secret=SECRET))
             stream = await stack.enter_async_context(subscriber.request_entries())
-            calls = {"entries": subscriber.__anext__, "batches": subscriber.get_batch, "stream": stream.__anext__}
+            calls = {
+                "get": subscriber.get,
+                "entries": subscriber.__anext__,
+                "batches": subscriber.get_batch,
+                "stream": stream.__anext__,
+            }
             call = calls.get(kind, lambda: producer.send(b"sent"))
             for _ in range(10):
                 await call()

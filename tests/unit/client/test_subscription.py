@@ -966,7 +966,9 @@ class TestLag:
         harness.publish(21, 21)
         for _ in range(30):
             harness.advance(1)
-        assert harness.driver.session.request_count == 1
+        harness.read()
+        harness.advance(5)
+        assert {message.type for message in harness.read()} == {b"^"}
 
     def test_notices_silent_publisher_after_return(self, link: SlowLink) -> None:
         link.run(30)
