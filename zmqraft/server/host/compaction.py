@@ -25,6 +25,10 @@ next snapshot is due when the log has grown by that size. So snapshots cost abou
 A snapshot can pause its peer. All members have the same log and thresholds, so they would pause together, and no quorum
 would be left. So a member whose snapshot is due waits for its *turn*: a log index that no other member uses.
 
+A peer that catches up applies a *backlog* faster than the periodic check notices. A snapshot at its end would keep the
+whole backlog until ``keepBytes`` more follow. So with a number in ``keepBytes``, the index of the capture is chosen
+before the entries are applied.
+
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
 """
@@ -53,7 +57,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.host.retention import LogGrowth, Retention
+from zmqraft.server.host.retention import LogGrowth, Retention, splits_large_file, why_discard_frees_nothing
 from zmqraft.storage import FileLog, SnapshotFile
 from zmqraft.storage.log.store_log import StoreLog
 
@@ -63,7 +67,7 @@ logger = get_logger(__name__)
 _CHECK_INTERVAL = 1.0
 #: Seconds before an automatic snapshot is retried after a failure.
 _RETRY_DELAY = 60.0
-#: Seconds after which an unfinished generator is reported. It delays no request, but the log grows meanwhile.
+#: Seconds after which an unfinished generator is reported. The log grows meanwhile.
 _OVERDUE_DELAY = 300.0
 #: The bytes that a snapshot must free to be taken early, while the disk is nearly full.
 _GAIN_MIN = 1 << 20
@@ -73,6 +77,10 @@ _EARLY_INTERVAL = 10.0
 _ESTIMATE_MIN = 1 << 20
 #: At this multiple of a threshold, a snapshot no longer waits for its turn. Entries may have become much larger.
 _FULLNESS_MAX = 1.5
+#: Maximum seconds for which one job keeps a follower from applying its backlog, because ``snapshot()`` may hang.
+_BACKLOG_DELAY_MAX = 10.0
+#: The value of `Compactor._next_check` that asks for a check at the next tick.
+_AT_ONCE = -math.inf
 #: The size of each write to a snapshot, in bytes.
 _CHUNK_SIZE = 1 << 18
 #: Minimum seconds of snapshot writing between pauses.
@@ -167,7 +175,9 @@ class _Compaction:
     #: The state machine's generator, which must be closed however the job ends.
     stream: ChunkStream | None = None
     is_overdue: bool = False
-    #: The index and the state that a replay has captured, to replace a stale snapshot.
+    #: The index of the state that the job writes, or 0.
+    index: int = 0
+    #: The index and the state that were captured at `Compactor.capture_index`.
     replayed: tuple[int, CapturedState | Exception] | None = None
 
     def fail(self, error: BaseException) -> None:
@@ -218,14 +228,14 @@ class Compactor:
         self._base = (configuration, index)
         # A complete snapshot whose compaction is deferred.
         self._deferred = deferred
-        #: The index at which the replay must write a snapshot, or 0. The state machine's thread may read this.
+        #: The index at which the host must capture the state, or 0. The state machine's thread may read this.
         self.capture_index = 0
         # The index of the last snapshot known to have no state. That snapshot can be replaced even if it gets damaged.
         self._marker_index = 0
         # The job in progress.
         self._job: _Compaction | None = None
-        # When to look for due work. It is -inf, which means at once, at the start and after each successful job.
-        self._next_check = -math.inf
+        # When to look for due work. See also `_is_check_requested` and `_job_begun_at`.
+        self._next_check = _AT_ONCE
         # No automatic snapshot begins before this time, because the last one has failed.
         self._retry_at = -math.inf
         # When the last automatic snapshot was begun.
@@ -265,15 +275,16 @@ class Compactor:
                 self.capture_index = index
 
     def on_replayed(self, index: int, state: CapturedState | Exception) -> None:
-        """Replace the stale snapshot with the state at `capture_index`."""
+        """Write the state at `capture_index` to a snapshot, which replaces any stale one."""
         stream = state if isinstance(state, ChunkStream) else None
         with self._lock:
-            self._requests.appendleft(_Compaction(stream=stream, replayed=(index, state)))
+            self._requests.appendleft(_Compaction(stream=stream, index=index, replayed=(index, state)))
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
         context = self._log.snapshot.context
         self._saved_size = 0
+        self._turn = None
         if context.peers is not None:
             self._base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         else:
@@ -344,15 +355,13 @@ class Compactor:
     @property
     def reserved_size(self) -> int:
         """The disk space that writes must leave for the next snapshot, in bytes."""
-        is_check_due = self._next_check == -math.inf  # Another job may follow at once, and delete old files.
-        in_progress = self._job is not None or self._deferred is not None or is_check_due
-        has_space = self._engine.spare_size == math.inf
+        in_progress = self._job is not None or self._deferred is not None or self._is_check_requested
         # The snapshot of a compaction in progress occupies some of the reserved space. It is subtracted, so that it
         # does not cause a disk shortage. During a shortage, it is not subtracted, so that it does not end one either.
         occupied = 0
         # But a snapshot that waits for a number in ``keepBytes`` stays until there are further writes.
         is_held = self._is_automatic and self._deferred is not None and bool(self._compact.promised_size)
-        if in_progress and (has_space or is_held):
+        if in_progress and (self._has_space or is_held):
             occupied = self._captured_size
             if self._is_automatic and self._job is None and self._deferred is not None:
                 # That snapshot may wait for a long time, and then frees only the space of the previous one.
@@ -372,12 +381,13 @@ class Compactor:
 
     def tick(self, now: float) -> float:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
+        self.plan_backlog(now)
         if not self._engine.raft.is_admitted:
             # A snapshot includes the configuration. A peer that started without data learns that only when it is
             # admitted to the cluster.
             return math.inf
         self._readers.tick(now)
-        if self._job is None and (self._requests or now >= self._next_check):
+        if self._job is None and self._is_check_due(now):
             self._next_check = now + _CHECK_INTERVAL
             self._engine.set_compaction_blocker(self._blocking_reason())
             self._begin_next(now)
@@ -387,7 +397,21 @@ class Compactor:
         return self._next_check + _CHECK_INTERVAL
 
     @property
+    def _has_space(self) -> bool:
+        """Whether the disk has no shortage."""
+        return self._engine.spare_size == math.inf
+
+    @property
+    def _is_check_requested(self) -> bool:
+        """Whether another job may follow at once, as at the start and after each successful job."""
+        return self._next_check == _AT_ONCE
+
+    def _is_check_due(self, now: float) -> bool:
+        return bool(self._requests) or now >= self._next_check
+
+    @property
     def _job_begun_at(self) -> float:
+        """The time of the check that began the current job. No check runs during a job."""
         return self._next_check - _CHECK_INTERVAL
 
     def _report_if_overdue(self, job: _Compaction, now: float) -> None:
@@ -406,7 +430,7 @@ class Compactor:
             self._begin(_Compaction(), lambda _: self._discard_deferred())
         elif deferred is not None and not self._must_wait(deferred.index):
             self._begin(_Compaction(), partial(self._install_deferred, snapshot=deferred))
-        elif self._requests:
+        elif self._requests and not self._must_follow_capture(self._requests[0]):
             with self._lock:
                 job = self._requests.popleft()
             self._begin(job, self._install if job.install else self._compact_now)
@@ -436,7 +460,7 @@ class Compactor:
         except StopIteration as stop:
             self._end(job)
             # Another job may be due.
-            self._next_check = -math.inf
+            self._next_check = _AT_ONCE
             for future in job.futures:
                 future.set_result(stop.value)
         except _RejectedError as error:
@@ -486,13 +510,20 @@ class Compactor:
         if self._is_declined:
             return "the state machine has provided no snapshot"
         if self._deferred is None:
-            return self._refusal_to_discard() if self._compact.discard else None
+            return self._discard_blocker() if self._compact.discard else None
         index = self._deferred.index
         if self.capture_index or self._is_superseded(index):
             return None  # These are normal steps of a compaction.
         if self._is_retained(index):
-            return None if self._engine.spare_size == math.inf else _RETAINED_ON_FULL_DISK
+            return None if self._has_space else _RETAINED_ON_FULL_DISK
         return self._deferral_reason(index)
+
+    def _discard_blocker(self) -> str | None:
+        """Return why a plain log does not discard entries by itself, or None."""
+        refusal = self._refusal_to_discard()
+        if refusal is not None or self._has_space:
+            return refusal
+        return why_discard_frees_nothing(self._log, self._engine.settings, self._engine.last_applied)
 
     def _refusal_to_discard(self) -> str | None:
         """Return why a plain log must not discard entries, or None."""
@@ -516,6 +547,10 @@ class Compactor:
         is_plain_request = bool(job.futures) and not (job.force or job.install)
         return is_plain_request and self._compact.promised_size is None
 
+    def _must_follow_capture(self, job: _Compaction) -> bool:
+        """Return whether a request must wait for an imminent capture, so that two snapshots do not overlap."""
+        return job.replayed is None and self._is_capture_planned and self.capture_index <= self._backlog_end
+
     def _must_wait(self, index: int) -> bool:
         return self.capture_index != 0 or self._is_retained(index) or self._deferral_reason(index) is not None
 
@@ -523,7 +558,7 @@ class Compactor:
         engine = self._engine
         if engine.is_exclusive:
             return False  # See `CompactedMachine.retention_reason`.
-        return self._retention.retains(index, engine.last_applied, has_space=engine.spare_size == math.inf)
+        return self._retention.retains(index, engine.last_applied, has_space=self._has_space)
 
     def _deferral_reason(self, index: int) -> str | None:
         """Return why compaction up to ``index`` must be deferred, apart from `Retention`, or None."""
@@ -536,8 +571,7 @@ class Compactor:
                 return (
                     f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
                 )
-        has_space = self._engine.spare_size == math.inf
-        if has_space:
+        if self._has_space:
             reason = self._machine.retention_reason(index, self._host.wall_seconds())
             if reason is not None:
                 return reason
@@ -546,23 +580,19 @@ class Compactor:
         size = self._log.snapshot.size
         if self._deferred is not None:
             size = max(size, self._deferred.size)
-        return self._readers.retention_reason(index, size, has_space=has_space)
+        return self._readers.retention_reason(index, size, has_space=self._has_space)
 
     def _is_due(self, now: float) -> bool:
         """Return whether to take a snapshot without a request."""
         log = self._log
         applied = self._engine.last_applied
-        is_awaiting_replay = self.capture_index > log.snapshot.index
-        if is_awaiting_replay or (self._is_declined and not self._machine.has_snapshots):
-            return False
-        if now < self._retry_at or applied <= log.snapshot.index or self._engine.is_receiving_snapshot:
+        if self._is_capture_planned or self._is_suspended(now) or applied <= log.snapshot.index:
             return False
         if applied > log.last_index:
             return False  # A persistent state machine can be ahead of a log that was repaired.
         if self._compact.discard:
             return self._is_automatic and self._is_discard_due(applied)
-        is_disk_low = self._engine.spare_size < math.inf
-        if is_disk_low:
+        if not self._has_space:
             size = self._expected_size()
             if size > 0:
                 return self._is_due_early(now, applied, size)
@@ -571,18 +601,32 @@ class Compactor:
             self._turn = None
             return False
         if self._turn is None:
-            members = self._engine.raft.configuration.urls
-            self._turn = next_turn(self._id, members, applied, interval=applied - log.snapshot.index)
+            self._turn = self._turn_from(applied)
         return applied >= self._turn or fullness >= _FULLNESS_MAX
+
+    def _is_suspended(self, now: float) -> bool:
+        """Return whether no automatic snapshot may begin, however long the log is."""
+        is_unsupported = self._is_declined and not self._machine.has_snapshots
+        return is_unsupported or now < self._retry_at or self._engine.is_receiving_snapshot
+
+    def _turn_from(self, index: int) -> int:
+        """Return this member's turn for a snapshot that is due at ``index``."""
+        members = self._engine.raft.configuration.urls
+        return next_turn(self._id, members, index, interval=index - self._log.snapshot.index)
+
+    def _due_size(self) -> int:
+        """Return the bytes of entries after which the next snapshot is due."""
+        # No snapshot begins while another one waits. It must not be overdue by then, or it would skip its turn.
+        return max(self._compact.after_bytes or 0, self._estimated_size(), self._compact.promised_size or 0)
 
     def _is_discard_due(self, applied: int) -> bool:
         """Return whether a plain log has enough entries to discard. That pauses nothing, so it needs no turn."""
         compact = self._compact
         snapshot_index = self._log.snapshot.index
         excess_size = self._growth.size(snapshot_index, applied) - (compact.promised_size or 0)
-        if excess_size <= 0 or self._refusal_to_discard() is not None:
+        if excess_size <= 0 or self._discard_blocker() is not None:
             return False
-        if self._engine.spare_size < math.inf:
+        if not self._has_space:
             fits = self._estimated_size() < self._engine.spare_size
             return fits and self._retention.last_to_discard(applied) > snapshot_index
         # The disk shrinks by whole files. But a marker has the request ids, which may be larger than a file.
@@ -590,6 +634,8 @@ class Compactor:
         if excess_size < step_size and compact.after_entries is None:
             return False
         index = self._retention.last_to_discard(applied)
+        if splits_large_file(self._log, self._engine.settings, index):
+            return False  # That frees nothing, and the disk may fill before the rest of the file can go.
         step_count = max(excess_size / step_size, (index - snapshot_index) / (compact.after_entries or math.inf))
         # A reader that has just begun at the oldest entry gets one more step to pull ahead.
         step_count_min = 2 if self._readers.is_needed(index) else 1
@@ -600,9 +646,7 @@ class Compactor:
         compact = self._compact
         fullness = self._machine.log_fullness(self._host.wall_seconds())
         if self._is_automatic and compact.after_bytes is not None:
-            # No snapshot begins while another one waits. It must not be overdue by then, or it would skip its turn.
-            size_max = max(compact.after_bytes, self._estimated_size(), compact.promised_size or 0)
-            fullness = max(fullness, self._growth.size(self._log.snapshot.index, applied) / size_max)
+            fullness = max(fullness, self._growth.size(self._log.snapshot.index, applied) / self._due_size())
         if compact.after_entries is not None:
             fullness = max(fullness, (applied - self._log.snapshot.index) / compact.after_entries)
         return fullness
@@ -620,6 +664,73 @@ class Compactor:
             is_useful = gain + previous_size - size >= _GAIN_MIN
         # A snapshot that does not fit would fill the disk, which stops the peer.
         return is_useful and size < self._engine.spare_size
+
+    # --- backlogs -----------------------------------------------------------------------------------------------------
+
+    def plan_backlog(self, now: float) -> float:
+        """Set `capture_index` if a snapshot is due within the committed entries that the host has yet to submit.
+
+        Returns:
+            The bytes of entries that the host may submit now.
+        """
+        compact = self._compact
+        if not (compact.promised_size and compact.after_bytes and self._is_automatic) or compact.discard:
+            return math.inf
+        if self._backlog_end <= self._engine.submitted_index or self._is_suspended(now):
+            return math.inf
+        if self._job or self._requests or self._deferred is not None or self._is_capture_planned:
+            return self._backlog_allowance(now)
+        self._plan_capture()
+        return self._due_size()
+
+    @property
+    def _backlog_end(self) -> int:
+        return min(self._engine.raft.commit_index, self._engine.raft.synced_index)
+
+    @property
+    def _is_capture_planned(self) -> bool:
+        return self.capture_index > self._log.snapshot.index
+
+    def _plan_capture(self) -> None:
+        first = self._engine.submitted_index + 1
+        last = self._backlog_end
+        due_size = self._due_size()
+        size = self._growth.size(self._log.snapshot.index, last)
+        if size < due_size:
+            return
+        if self._turn is None:
+            due_index = self._retention.first_to_reach(due_size, last)
+            self._turn = self._turn_from(max(due_index, first))
+        index = self._turn
+        if size >= due_size * _FULLNESS_MAX:
+            index = min(index, self._retention.first_to_reach(due_size * _FULLNESS_MAX, last))
+        if index <= last:
+            # Of the snapshots that ``keepBytes`` of entries already follow, only the last is worth writing.
+            self.capture_index = max(index, first, self._retention.last_to_discard(last))
+            self._turn = None
+
+    def _backlog_allowance(self, now: float) -> float:
+        """Return the bytes that a follower may apply before the snapshot after the current one would be too late."""
+        engine = self._engine
+        if engine.raft.is_leader or not engine.raft.is_admitted or self._is_compaction_stalled(now):
+            return math.inf
+        index = max(self._log.snapshot.index, self.capture_index)
+        if self._deferred is not None:
+            index = max(index, self._deferred.index)
+        if self._job is not None:
+            index = max(index, self._job.index)
+        allowance = self._due_size() * _FULLNESS_MAX - self._growth.size(index, engine.submitted_index)
+        if allowance <= 0 and self._job is None:
+            self._next_check = _AT_ONCE
+        return allowance
+
+    def _is_compaction_stalled(self, now: float) -> bool:
+        """Return whether the current compaction may take indefinitely long."""
+        if self._job is not None:
+            return now >= self._job_begun_at + _BACKLOG_DELAY_MAX
+        if self._deferred is None or self._is_capture_planned or self._is_retained(self._deferred.index):
+            return False
+        return self._must_wait(self._deferred.index)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -649,6 +760,7 @@ class Compactor:
             # Keep the deferred snapshot. If each request replaced it, no snapshot might get old enough to be used.
             return self._deferred.index
         else:
+            job.index = self._engine.submitted_index
             index, state = yield None  # This captures the state; see `_Steps`.
         return (yield from self._compact_from_state(job, index, state))
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 import math
 
 from zmqraft.api import LogBase
-from zmqraft.config.settings import CompactSettings
+from zmqraft.config.settings import CompactSettings, Settings
+from zmqraft.storage import FileLog
 
 
 class LogGrowth:
@@ -67,6 +68,21 @@ class Retention:
         count_min = (settings.after_entries or math.inf) / 2
         return size < size_min and applied - index < count_min
 
+    def first_to_reach(self, size: float, last: int) -> int:
+        """Return the index at which the log reaches ``size`` bytes, or else ``last``."""
+        low = self._log.snapshot.index
+        high = last
+        # A binary search, in which the entries up to `low` are counted already.
+        while high > low + 1:
+            middle = (low + high) // 2
+            part_size = self._log.size_between(low + 1, middle)
+            if part_size >= size:
+                high = middle
+            else:
+                low = middle
+                size -= part_size
+        return high
+
     def last_to_discard(self, applied: int) -> int:
         """Return the highest index that ``keepBytes`` of applied entries follow, or else that of the log's snapshot."""
         missing_size = self._settings.promised_size or 0
@@ -82,3 +98,33 @@ class Retention:
                 high = middle
                 missing_size -= size
         return low if missing_size else high
+
+
+def why_discard_frees_nothing(log: LogBase, settings: Settings, applied: int) -> str | None:
+    """Return why a plain log could delete no file by discarding entries, with the remedies, or None if it could."""
+    if not isinstance(log, FileLog):
+        return None
+    files = log.index_files()
+    kept_count = settings.old_files_max
+    if kept_count is None or kept_count >= len(files):
+        return "discarding frees no space, because old files are kept. Set data.compact.keepFiles to 0 and restart"
+    _, _, last_index = files[kept_count]
+    if last_index <= log.snapshot.index:
+        return None
+    later_size = log.size_between(last_index + 1, min(applied, log.last_index))
+    missing_size = (settings.data.compact.promised_size or 0) - later_size
+    if missing_size <= 0:
+        return None
+    return (
+        "discarding frees no space, because only whole files are deleted, and the next one has entries to keep. "
+        f"Enlarge the disk to fit {missing_size:,} more bytes of entries, or temporarily lower data.compact.keepBytes "
+        f"to {later_size} and restart, which DELETES the entries up to {last_index}"
+    )
+
+
+def splits_large_file(log: LogBase, settings: Settings, index: int) -> bool:
+    """Return whether ``index`` is inside the oldest file, and that is a large one from before ``keepBytes`` was set."""
+    if not isinstance(log, FileLog):
+        return False
+    last_index = next((last for _, _, last in log.index_files() if last >= log.first_index), 0)
+    return index < last_index and log.size_between(log.first_index, last_index) > settings.small_file_size
