@@ -82,7 +82,8 @@ spec:
           startupProbe:
             httpGet: {path: /livez, port: monitor}
             periodSeconds: 1
-            failureThreshold: 300
+            # Allow an hour, because a peer verifies its whole log before it responds.
+            failureThreshold: 3600
           livenessProbe:
             httpGet: {path: /livez, port: monitor}
             periodSeconds: 10

@@ -8,6 +8,7 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
+import yaml
 
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
@@ -145,3 +146,12 @@ def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
     assert price_of(service.held[service.hold("eve")[0]]) == Decimal("30.5")
     assert all(after[seat]["barcode"] == ticket["barcode"] for seat, ticket in before.items())
     assert sum(ticket["user"] == "ada" for ticket in after.values()) == 11
+
+
+def test_supervisors_allow_a_long_startup() -> None:
+    resources = yaml.safe_load_all((EXAMPLE / "kubernetes.yaml").read_text())
+    stateful_set = next(resource for resource in resources if resource["kind"] == "StatefulSet")
+    probe = stateful_set["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] >= 3600
+    for path in (EXAMPLE / "tickets.service", EXAMPLE.parents[1] / "docs" / "monitoring.md"):
+        assert {"Type=exec", "TimeoutStartSec=infinity"} & {*path.read_text(encoding="utf-8").splitlines()}, path

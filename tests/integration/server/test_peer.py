@@ -19,7 +19,7 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import SECRET, WITH_SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
@@ -38,6 +38,7 @@ from zmqraft.protocol import EntryBatch, new_request_id
 from zmqraft.server.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
+from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.sockets import IoThreads
 from zmqraft.storage import MemoryLog, MemoryPersistence, RaftPersistence
 from zmqraft.testing import LocalCluster
@@ -646,3 +647,19 @@ def test_warns_only_about_unresponsive_peer(monkeypatch: pytest.MonkeyPatch, cap
                 now += pause
         (warning,) = caplog.messages
         assert f"{url} accepts connections but does not respond" in warning
+
+
+def test_new_broadcast_skips_old_entries(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a stored index, as after a restore, writes would wait until the whole log was published."""
+    with build_peer(settings), ZmqRaftClient(settings.url, secret=SECRET) as client:
+        client.request_update(None, b"old")
+    published: list[bytes] = []
+
+    def record(_: object, entries: EntryBatch, term: int) -> None:
+        published.extend(entry.data for entry in entries if entry.is_state)
+
+    monkeypatch.setattr(BroadcastStateMachine, "apply_entries", record)
+    machine = BroadcastStateMachine(free_url())
+    with build_peer(settings, state_machine=lambda _: machine), ZmqRaftClient(settings.url, secret=SECRET) as client:
+        client.request_update(None, b"new")
+    assert (published, machine.last_applied) == ([b"new"], 2)

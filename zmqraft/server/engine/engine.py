@@ -166,7 +166,7 @@ class Engine:
         self._get_applied_index = get_applied_index
         #: Whether the state machine is the only writer of the log; see `accept_proposals`.
         self.is_exclusive = on_request is not None
-        #: Whether the state machine has queued entries or reads since the current iteration began.
+        #: Whether work is left for the next iteration: the state machine's new entries or reads, or a backlog to apply.
         self.needs_iteration = False
         #: The queue of commands. An exclusive state machine opens it while it serves as the leader.
         self.commands: CommandQueue | None = None
@@ -370,12 +370,14 @@ class Engine:
     def status(self, now: float) -> dict[str, Any]:
         """Return the peer's status (docs/monitoring.md, "Status")."""
         clients = self.clients
+        log_fields = log_status(self.log)
+        kept_size = None if self.is_exclusive else self.settings.data.compact.promised_size
         return {
             **raft_status(self.raft, self.outbound.peers, now),
             "lastApplied": clients.last_applied,
             "applyDelaySeconds": self._apply_monitor.delay,
-            **log_status(self.log),
-            "keepBytes": None if self.is_exclusive else self.settings.data.compact.promised_size,
+            **log_fields,
+            "keepBytes": kept_size,
             "discard": self.settings.data.compact.discard,
             "updatesPending": clients.waiting_count,
             "updatesRefused": dict(clients.rejected),
@@ -384,6 +386,7 @@ class Engine:
             "logRecordsDropped": LOG_QUEUE.dropped,
             "compactionWaitsFor": clients.compaction_waits_for,
             "laggingReaders": clients.log_readers.lagging,
+            "diskNeeded": None if kept_size is None else self._disk.estimate(log_fields["logSize"]),
             "diskShortage": self._disk.shortage,
             "copies": self._identities.duplicate_ids,
             "clusterId": self.cluster_id,
