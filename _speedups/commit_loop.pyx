@@ -316,6 +316,8 @@ cdef class CommitLoop:
     cdef bint _is_leader
     # An entry is appended to the tail, written, synced, submitted to the state machine once committed, and applied.
     cdef int64_t _term, _last_index, _written_index, _synced_index, _submitted_index, _applied_index
+    # The remaining bytes and the index at which a snapshot may be due; see `Compactor.unplanned_limits`.
+    cdef double _unplanned_size, _unplanned_index
     # Keeps alive the bytes objects that the spans point into.
     cdef list _span_owners
     cdef Span _secret, _leader_id, _term_frame
@@ -1407,6 +1409,9 @@ cdef class CommitLoop:
         # The engine may split this many entries into several batches.
         if last > first and 2 * entries.size >= self._config.apply_size_max:
             return False
+        if entries.size >= self._unplanned_size or last >= self._unplanned_index:
+            return False
+        self._unplanned_size -= entries.size
         self._submitted_index = last
         if not self._is_inline:
             self._applier.put_entries(first, entries.start, self._offsets(first), last + 1 - first)
@@ -1481,6 +1486,7 @@ cdef class CommitLoop:
         self._synced_index = raft.synced_index
         self._recorded_index = raft.commit_index
         self._submitted_index = engine.submitted_index
+        self._unplanned_size, self._unplanned_index = host.compactor.unplanned_limits(host.started_at)
         self._applied_index = engine.last_applied
         self._tail_index = self._submitted_index + 1
         self._span_owners = []

@@ -316,7 +316,7 @@ def test_close_interrupts_running_command(subject: Subject) -> None:
 
 
 @pytest.mark.parametrize("subject", ["Peer"], indirect=True)
-def test_close_releases_deferred_snapshot(subject: Subject) -> None:
+def test_close_releases_waiting_snapshot(subject: Subject) -> None:
     (peer := subject.create()).start()
     peer._node.peer.compact(timeout=WAIT_TIMEOUT_S)
     assert (subject.directory / "a" / "snap.next").exists()

@@ -5,7 +5,7 @@ The peer keeps serving clients during all steps:
 1. The state machine captures its state between two batches.
 2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
    For an external snapshot, it copies the file instead.
-3. Unless it is forced, the compaction may be *deferred*: the snapshot is kept, even across restarts, but does not
+3. Unless it is forced, it may become the *waiting snapshot*: it is kept, even across restarts, but does not
    replace its entries yet. Usually, it waits until enough entries follow it (`Retention`). If a member may be a
    zmq-raft peer, it also waits until all request ids up to its index have expired (the *prune index*). Such a peer does
    not receive the ids with a snapshot, and could apply a retried update twice. A leader also waits for the followers
@@ -13,7 +13,7 @@ The peer keeps serving clients during all steps:
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
-After a restart, a deferred snapshot is *stale*: other code may have written it, such as a release that was rolled back
+After a restart, a waiting snapshot is *stale*: other code may have written it, such as a release that was rolled back
 since. So when the replay reaches its index, it is written again.
 
 Deleting data frees disk space only through a compaction, so writes must leave room for a snapshot. A peer that is low
@@ -162,7 +162,7 @@ class _RejectedError(Exception):
 
 @dataclass(slots=True)
 class _Compaction:
-    """One compaction and the futures that await it. With ``force``, it is never deferred."""
+    """One compaction and the futures that await it. With ``force``, its snapshot never waits."""
 
     force: bool = False
     #: Whether to use the snapshot file at ``data.compact.install`` instead of the state machine.
@@ -195,12 +195,12 @@ _Steps = Generator["Callable[[], Any] | None", Any, int]
 class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
-    Only `request` and `close` may be called from other threads. ``deferred`` is a snapshot from before the restart that
+    Only `request` and `close` may be called from other threads. ``waiting`` is a snapshot from before the restart that
     has not replaced its entries yet.
     """
 
     def __init__(
-        self, engine: Engine, host: CompactionHost, machine: CompactedMachine, deferred: SnapshotBase | None
+        self, engine: Engine, host: CompactionHost, machine: CompactedMachine, waiting: SnapshotBase | None
     ) -> None:
         settings = engine.settings
         self._id = settings.id
@@ -209,7 +209,7 @@ class Compactor:
         # The size that the state machine reported for the latest snapshot, if this process has written it. Otherwise 0.
         self._saved_size = 0
         # The size that was expected for the latest snapshot when its state was captured.
-        self._captured_size = 0 if deferred is None else deferred.size
+        self._captured_size = 0 if waiting is None else waiting.size
         compact = settings.data.compact
         self._compact = compact
         self._old_files_max = settings.old_files_max
@@ -226,8 +226,8 @@ class Compactor:
         # The configuration in effect before the first log entry, and its index.
         index, configuration = engine.raft.configurations.base
         self._base = (configuration, index)
-        # A complete snapshot whose compaction is deferred.
-        self._deferred = deferred
+        # The waiting snapshot, which is complete, but has not replaced its entries yet.
+        self._waiting = waiting
         #: The index at which the host must capture the state, or 0. The state machine's thread may read this.
         self.capture_index = 0
         # The index of the last snapshot known to have no state. That snapshot can be replaced even if it gets damaged.
@@ -266,8 +266,8 @@ class Compactor:
 
     def resume_after(self, stored_index: int) -> None:
         """Set `capture_index` for an application's state machine that replays the entries after ``stored_index``."""
-        if self._deferred is not None and stored_index < self._deferred.index:
-            self.capture_index = self._deferred.index
+        if self._waiting is not None and stored_index < self._waiting.index:
+            self.capture_index = self._waiting.index
         if self._is_automatic and self._compact.promised_size and self._log.shortage(self.reserved_size):
             # No further writes can end the wait. Only a replay can capture a state that enough entries already follow.
             index = self._retention.last_to_discard(self._log.last_index)
@@ -347,7 +347,7 @@ class Compactor:
             if self._job is not None:
                 jobs.append(self._job)
             self._requests.clear()
-        self._deferred = None  # Its file is closed when it is garbage-collected.
+        self._waiting = None  # Its file is closed when it is garbage-collected.
         for job in jobs:
             self._close_stream(job)
             job.fail(ClosedError(f"peer {self._id} is closed"))
@@ -355,15 +355,15 @@ class Compactor:
     @property
     def reserved_size(self) -> int:
         """The disk space that writes must leave for the next snapshot, in bytes."""
-        in_progress = self._job is not None or self._deferred is not None or self._is_check_requested
+        in_progress = self._job is not None or self._waiting is not None or self._is_check_requested
         # The snapshot of a compaction in progress occupies some of the reserved space. It is subtracted, so that it
         # does not cause a disk shortage. During a shortage, it is not subtracted, so that it does not end one either.
         occupied = 0
         # But a snapshot that waits for a number in ``keepBytes`` stays until there are further writes.
-        is_held = self._is_automatic and self._deferred is not None and bool(self._compact.promised_size)
+        is_held = self._is_automatic and self._waiting is not None and bool(self._compact.promised_size)
         if in_progress and (self._has_space or is_held):
             occupied = self._captured_size
-            if self._is_automatic and self._job is None and self._deferred is not None:
+            if self._is_automatic and self._job is None and self._waiting is not None:
                 # That snapshot may wait for a long time, and then frees only the space of the previous one.
                 occupied = min(occupied, self._log.snapshot.size)
         return max(self._expected_size() - occupied, 0)
@@ -376,7 +376,7 @@ class Compactor:
 
     def _estimated_size(self) -> int:
         """Return the bytes of the next snapshot if the state has kept its size since the last one."""
-        latest = self._deferred or self._log.snapshot
+        latest = self._waiting or self._log.snapshot
         return latest.size + self._log.request_index.packed_size
 
     def tick(self, now: float) -> float:
@@ -423,13 +423,13 @@ class Compactor:
         self._engine.set_compaction_blocker(reason)
 
     def _begin_next(self, now: float) -> None:
-        deferred = self._deferred
-        if deferred is not None and self._requests and self._ends_retention(self._requests[0]):
-            self._retention.release(deferred.index)
-        if deferred is not None and self._is_superseded(deferred.index):
-            self._begin(_Compaction(), lambda _: self._discard_deferred())
-        elif deferred is not None and not self._must_wait(deferred.index):
-            self._begin(_Compaction(), partial(self._install_deferred, snapshot=deferred))
+        waiting = self._waiting
+        if waiting is not None and self._requests and self._ends_retention(self._requests[0]):
+            self._retention.release(waiting.index)
+        if waiting is not None and self._is_superseded(waiting.index):
+            self._begin(_Compaction(), lambda _: self._discard_waiting())
+        elif waiting is not None and not self._must_wait(waiting.index):
+            self._begin(_Compaction(), partial(self._install_waiting, snapshot=waiting))
         elif self._requests and not self._must_follow_capture(self._requests[0]):
             with self._lock:
                 job = self._requests.popleft()
@@ -438,7 +438,7 @@ class Compactor:
             # Deleting old files comes before the next snapshot. On a nearly full disk, a snapshot may always be due,
             # so the opposite order would never delete them.
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
-        elif deferred is None and self._is_due(now):
+        elif waiting is None and self._is_due(now):
             self._begun_at = now
             self._turn = None
             self._begin(_Compaction(), self._compact_now)
@@ -504,19 +504,19 @@ class Compactor:
 
     def _blocking_reason(self) -> str | None:
         """Return why the log cannot be compacted yet, or None if it can."""
-        # This call also probes the members for zmq-raft. Make it even if no snapshot is deferred, so that the answer is
+        # This call also probes the members for zmq-raft. Make it even if no snapshot is waiting, so that the answer is
         # known by the time it is needed.
         self._engine.zmq_raft_members()
         if self._is_declined:
             return "the state machine has provided no snapshot"
-        if self._deferred is None:
+        if self._waiting is None:
             return self._discard_blocker() if self._compact.discard else None
-        index = self._deferred.index
+        index = self._waiting.index
         if self.capture_index or self._is_superseded(index):
             return None  # These are normal steps of a compaction.
         if self._is_retained(index):
             return None if self._has_space else _RETAINED_ON_FULL_DISK
-        return self._deferral_reason(index)
+        return self._reason_to_wait(index)
 
     def _discard_blocker(self) -> str | None:
         """Return why a plain log does not discard entries by itself, or None."""
@@ -529,7 +529,7 @@ class Compactor:
         """Return why a plain log must not discard entries, or None."""
         if legacy_members := self._engine.zmq_raft_members():
             return f"no entries are discarded, because {' and '.join(legacy_members)} might be running zmq-raft"
-        snapshot = self._deferred or self._log.snapshot
+        snapshot = self._waiting or self._log.snapshot
         try:
             if snapshot.index == self._marker_index or is_marker(snapshot):
                 self._marker_index = snapshot.index
@@ -539,7 +539,7 @@ class Compactor:
         return "no entries are discarded, because the log has the snapshot of a state machine"
 
     def _is_superseded(self, index: int) -> bool:
-        """Return whether a leader's snapshot takes the place of the deferred one at ``index``."""
+        """Return whether a leader's snapshot takes the place of the waiting one at ``index``."""
         return index <= self._log.snapshot.index or self._engine.is_receiving_snapshot
 
     def _ends_retention(self, job: _Compaction) -> bool:
@@ -552,7 +552,7 @@ class Compactor:
         return job.replayed is None and self._is_capture_planned and self.capture_index <= self._backlog_end
 
     def _must_wait(self, index: int) -> bool:
-        return self.capture_index != 0 or self._is_retained(index) or self._deferral_reason(index) is not None
+        return self.capture_index != 0 or self._is_retained(index) or self._reason_to_wait(index) is not None
 
     def _is_retained(self, index: int) -> bool:
         engine = self._engine
@@ -560,8 +560,8 @@ class Compactor:
             return False  # See `CompactedMachine.retention_reason`.
         return self._retention.retains(index, engine.last_applied, has_space=self._has_space)
 
-    def _deferral_reason(self, index: int) -> str | None:
-        """Return why compaction up to ``index`` must be deferred, apart from `Retention`, or None."""
+    def _reason_to_wait(self, index: int) -> str | None:
+        """Return why compaction up to ``index`` must wait, apart from `Retention`, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
         if index > self._log.prune_index:
@@ -576,10 +576,10 @@ class Compactor:
             if reason is not None:
                 return reason
         # Estimate the size of a snapshot that a reader may have to copy. Followers copy the log's current snapshot.
-        # Observers copy a recent state, whose size is closer to that of the deferred snapshot.
+        # Observers copy a recent state, whose size is closer to that of the waiting snapshot.
         size = self._log.snapshot.size
-        if self._deferred is not None:
-            size = max(size, self._deferred.size)
+        if self._waiting is not None:
+            size = max(size, self._waiting.size)
         return self._readers.retention_reason(index, size, has_space=self._has_space)
 
     def _is_due(self, now: float) -> bool:
@@ -673,15 +673,42 @@ class Compactor:
         Returns:
             The bytes of entries that the host may submit now.
         """
+        if not self._plans_captures(now) or self._backlog_end <= self._engine.submitted_index:
+            return math.inf
+        if not self._is_busy:
+            self._plan_capture()
+        if not self._is_busy:
+            return math.inf
+        allowance = self._backlog_allowance(now)
+        if allowance <= 0 and self._job is None:
+            self._next_check = _AT_ONCE
+        return allowance
+
+    def unplanned_limits(self, now: float) -> tuple[float, float]:
+        """Return the bytes and the index below which the commit loop may submit entries without `plan_backlog`."""
+        if not self._plans_captures(now):
+            return math.inf, math.inf
+        if self._is_busy:
+            return self._backlog_allowance(now), math.inf
+        size = self._submitted_size(self._log.snapshot.index)
+        if self._turn is None:
+            return self._due_size() - size, math.inf
+        return self._due_size() * _FULLNESS_MAX - size, self._turn
+
+    def _plans_captures(self, now: float) -> bool:
         compact = self._compact
-        if not (compact.promised_size and compact.after_bytes and self._is_automatic) or compact.discard:
-            return math.inf
-        if self._backlog_end <= self._engine.submitted_index or self._is_suspended(now):
-            return math.inf
-        if self._job or self._requests or self._deferred is not None or self._is_capture_planned:
-            return self._backlog_allowance(now)
-        self._plan_capture()
-        return self._due_size()
+        if not compact.promised_size or not compact.after_bytes or compact.discard:
+            return False
+        return self._is_automatic and not self._is_suspended(now)
+
+    def _submitted_size(self, index: int) -> int:
+        """Return the bytes of the submitted entries after ``index``."""
+        return self._growth.size(index, min(self._engine.submitted_index, self._log.last_index))
+
+    @property
+    def _is_busy(self) -> bool:
+        """Whether a compaction is requested, planned, running or waiting."""
+        return bool(self._requests) or self._is_capture_planned or self._job is not None or self._waiting is not None
 
     @property
     def _backlog_end(self) -> int:
@@ -715,22 +742,19 @@ class Compactor:
         if engine.raft.is_leader or not engine.raft.is_admitted or self._is_compaction_stalled(now):
             return math.inf
         index = max(self._log.snapshot.index, self.capture_index)
-        if self._deferred is not None:
-            index = max(index, self._deferred.index)
+        if self._waiting is not None:
+            index = max(index, self._waiting.index)
         if self._job is not None:
             index = max(index, self._job.index)
-        allowance = self._due_size() * _FULLNESS_MAX - self._growth.size(index, engine.submitted_index)
-        if allowance <= 0 and self._job is None:
-            self._next_check = _AT_ONCE
-        return allowance
+        return self._due_size() * _FULLNESS_MAX - self._submitted_size(index)
 
     def _is_compaction_stalled(self, now: float) -> bool:
         """Return whether the current compaction may take indefinitely long."""
         if self._job is not None:
             return now >= self._job_begun_at + _BACKLOG_DELAY_MAX
-        if self._deferred is None or self._is_capture_planned or self._is_retained(self._deferred.index):
+        if self._waiting is None or self._is_capture_planned:
             return False
-        return self._must_wait(self._deferred.index)
+        return self._engine.clients.compaction_waits_for not in (None, _RETAINED_ON_FULL_DISK)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -738,12 +762,12 @@ class Compactor:
         yield remove
         return self._log.snapshot.index
 
-    def _discard_deferred(self) -> _Steps:
-        """Delete the deferred snapshot, if any, because writes leave no room for a third snapshot."""
+    def _discard_waiting(self) -> _Steps:
+        """Delete the waiting snapshot, if any, because writes leave no room for a third snapshot."""
         self.capture_index = 0
-        if self._deferred is not None:
-            discarded = [self._deferred]
-            self._deferred = None
+        if self._waiting is not None:
+            discarded = [self._waiting]
+            self._waiting = None
             yield self._log.discard_snapshot
             yield discarded.clear  # This closes the file, which is slow.
         return self._log.snapshot.index
@@ -753,12 +777,12 @@ class Compactor:
             index, state = job.replayed
             if index != self.capture_index:
                 return index  # A forced or received snapshot has come first.
-            yield from self._discard_deferred()
+            yield from self._discard_waiting()
         elif self._compact.discard:
             return (yield from self._discard_entries(job))
-        elif self._deferred is not None and not job.force:
-            # Keep the deferred snapshot. If each request replaced it, no snapshot might get old enough to be used.
-            return self._deferred.index
+        elif self._waiting is not None and not job.force:
+            # Keep the waiting snapshot. If each request replaced it, no snapshot might get old enough to be used.
+            return self._waiting.index
         else:
             job.index = self._engine.submitted_index
             index, state = yield None  # This captures the state; see `_Steps`.
@@ -788,7 +812,7 @@ class Compactor:
             return self._log.snapshot.index
         self._captured_size = self._expected_size()
         reported_size = self._machine.snapshot_size()
-        yield from self._discard_deferred()
+        yield from self._discard_waiting()
         if job.rewrite or (self._is_automatic and not job.futures):
             # The state may have outgrown its estimated size. Abort the snapshot then, before it fills the disk.
             state = _limited(state, self._log.spare_size())
@@ -820,39 +844,39 @@ class Compactor:
         return packed
 
     def _write(self, job: _Compaction, index: int, state: bytes | Iterable[bytes]) -> _Steps:
-        """Write a snapshot, and compact the log with it unless that must be deferred."""
+        """Write a snapshot, and compact the log with it unless that must wait."""
         context = yield from self._context_at(index)
         if self._is_obsolete(job, index):
             # The leader installed a later snapshot in the meantime.
             return self._log.snapshot.index
         write = self._log.begin_snapshot(index, context)
         snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
-        self._deferred = snapshot
+        self._waiting = snapshot
         if job.install or self._ends_retention(job):
             self._retention.release(index)
         if not job.force and self._is_retained(index):
             return index
-        reason = None if job.force else self._deferral_reason(index)
+        reason = None if job.force else self._reason_to_wait(index)
         if reason is None:
             return (yield from self._replace_prefix(job, snapshot))
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
 
-    def _install_deferred(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
+    def _install_waiting(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
         """Replace the log prefix with a snapshot that may have waited for weeks, unless it is damaged by now."""
-        is_intact = yield self._verify_deferred
+        is_intact = yield self._verify_waiting
         if not is_intact or self._is_superseded(snapshot.index):
-            return (yield from self._discard_deferred())
+            return (yield from self._discard_waiting())
         return (yield from self._replace_prefix(job, snapshot))
 
-    def _verify_deferred(self) -> bool:
-        """Return whether the deferred snapshot still matches its checksums. This runs in the background."""
+    def _verify_waiting(self) -> bool:
+        """Return whether the waiting snapshot still matches its checksums. This runs in the background."""
         if not isinstance(self._log, FileLog | StoreLog):
             return True  # Other logs need not implement `find_snapshot`.
         try:
             found = self._log.find_snapshot()
         except StorageError as error:
-            logger.warning("%s: the deferred snapshot is unreadable: %s", self._id, error)
+            logger.warning("%s: the waiting snapshot is unreadable: %s", self._id, error)
             return False
         if found is not None:
             found.close()
@@ -863,7 +887,7 @@ class Compactor:
         try:
             commit = self._log.begin_compaction(snapshot)
         except ValueError as error:
-            yield from self._discard_deferred()
+            yield from self._discard_waiting()
             self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
         job.is_critical = True
         yield commit
@@ -875,7 +899,7 @@ class Compactor:
             self._engine.compact(snapshot)
             logger.info("%s: compacted the log up to entry %d", self._id, snapshot.index)
             self._host.on_compacted(snapshot.index)
-        self._deferred = None
+        self._waiting = None
         index = self._log.snapshot.index
         # Dropping the last reference closes the file. That is slow, because the kernel then frees the file's blocks.
         yield replaced.clear
@@ -953,7 +977,7 @@ class Compactor:
             self._reject(job, FileNotFoundError(f"no snapshot found at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
             self._reject(job, error)
-        yield from self._discard_deferred()
+        yield from self._discard_waiting()
         return (yield from self._write(job, index, self._external_chunks(index)))
 
     def _external_chunks(self, index: int) -> Iterator[bytes]:
@@ -972,7 +996,7 @@ class Compactor:
             return f"{label} must wait until the applied index exceeds {self._engine.last_applied}"
         if (log_term := log.term_at(index)) != term:
             raise ValueError(f"{label} belongs to another log: it has term {term}, but the log has term {log_term}")
-        reason = None if force else self._deferral_reason(index)
+        reason = None if force else self._reason_to_wait(index)
         if reason is not None:
             return f"{label} must wait: {reason}"
         return None

@@ -204,7 +204,7 @@ class StoredSnapshots:
                 self._drop_outdated()
 
     def _drop_outdated(self) -> None:
-        """Forget the pending snapshot, unless it is newer than the current snapshot."""
+        """Forget the waiting snapshot, unless it is newer than the current snapshot."""
         if self._next is not None and self._next.index <= self._current.index:
             self._next = None
 
@@ -218,7 +218,7 @@ class StoredSnapshots:
             for position in range(len(manifest.checksums)):
                 self._read_part(manifest, position)
         except StorageError as error:
-            _log.warning("ignoring the pending snapshot of entry %d: %s", manifest.index, error)
+            _log.warning("ignoring the waiting snapshot of entry %d: %s", manifest.index, error)
             return None
         return _StoredSnapshot(manifest, self._read_part)
 

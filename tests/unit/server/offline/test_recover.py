@@ -392,7 +392,7 @@ def defer_snapshot(fs: FileSystem, index: int, term: int = 2) -> None:
     [([1], 2, 21, 29), ([10, 20], 2, 21, 29), ([10, 25], 2, 21, 24), ([25], 2, 1, 24), ([10], 1, 1, 9)],
     ids=["first", "covered", "partly covered", "not covered", "another history"],
 )
-def test_deferred_snapshot_replaces_corrupt_entries(damaged: list[int], term: int, first: int, last: int) -> None:
+def test_waiting_snapshot_replaces_corrupt_entries(damaged: list[int], term: int, first: int, last: int) -> None:
     disk = disk_with(NUMBERED)
     defer_snapshot(disk, 20, term)
     for index in damaged:
@@ -403,6 +403,38 @@ def test_deferred_snapshot_replaces_corrupt_entries(damaged: list[int], term: in
     recover_offline(SETTINGS, lambda _: True, truncate=last < 29, fs=disk)
     assert before["/data/snap"] in contents(disk).values()
     assert start(disk.crash()).entries[:-1] == NUMBERED[first - 1 : last]
+
+
+def corrupt_snapshot(fs: FileSystem, path: str) -> None:
+    with fs.open_scoped(path, write=True) as handle:
+        fs.pwrite(handle, b"??", 0)
+        fs.fdatasync(handle)
+
+
+def test_waiting_snapshot_replaces_corrupt_snapshot_and_truncates_only_on_request() -> None:
+    disk = disk_with(NUMBERED)
+    defer_snapshot(disk, 20)
+    corrupt_snapshot(disk, "/data/snap")
+    corrupt(disk, 25)
+    with pytest.raises(CorruptionError, match="--truncate"):
+        recover(disk)
+    recover_offline(SETTINGS, lambda _: True, truncate=True, fs=disk)
+    assert start(disk.crash()).entries[:-1] == NUMBERED[20:24]
+
+
+@pytest.mark.parametrize("problem", ["missing", "corrupt", "another history"])
+def test_unusable_waiting_snapshot_replaces_nothing(problem: str) -> None:
+    disk = disk_with(NUMBERED)
+    corrupt_snapshot(disk, "/data/snap")
+    if problem != "missing":
+        defer_snapshot(disk, 20, 1 if problem == "another history" else 2)
+    if problem == "corrupt":
+        corrupt_snapshot(disk, "/data/snap.next")
+    before = contents(disk)
+    with pytest.raises(CorruptionError) as raised:
+        recover(disk)
+    assert raised.value.path == "/data/snap"
+    assert contents(disk) == before
 
 
 @pytest.mark.slow

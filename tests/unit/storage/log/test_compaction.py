@@ -262,7 +262,7 @@ def test_io_error_at_each_compaction_step(number: int, disk: ProbeFileSystem) ->
     log.close()
 
 
-def test_pending_snapshot_survives_restart() -> None:
+def test_waiting_snapshot_survives_restart() -> None:
     disk = SimulatedDisk()
     log = open_log(disk)
     fill(log, 20)
@@ -278,7 +278,7 @@ def test_pending_snapshot_survives_restart() -> None:
     log.close()
 
 
-def test_discards_invalid_pending_snapshot(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+def test_discards_invalid_waiting_snapshot(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", old_snapshots_max=1)
     fill(log, 20)
     for index in (3, 4, 5):

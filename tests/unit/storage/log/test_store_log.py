@@ -333,7 +333,7 @@ def test_entries_stay_while_the_snapshot_lacks_their_request_ids(tmp_path: Path)
     assert StoreLog(store, tmp_path / "snap").find_request(make_entry(13).request_id) == 13
 
 
-def test_pending_snapshot_survives_restart(tmp_path: Path) -> None:
+def test_waiting_snapshot_survives_restart(tmp_path: Path) -> None:
     store, log = compacted(tmp_path)
     assert log.find_snapshot() is None
     log.begin_snapshot(15, SnapshotContext())([b"pending"])
