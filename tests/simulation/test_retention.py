@@ -134,8 +134,19 @@ def test_only_the_default_yields(event: Callable[[Service], object], keep_bytes:
 def test_full_disk_names_the_setting() -> None:
     service = Service(keep_bytes=5 * SIZE)
     service.fill_disk()
-    with pytest.raises(DiskFullError, match="keepBytes"):
+    with pytest.raises(DiskFullError, match=r"keepBytes .* 192 MiB of disk space"):
         service.write(1)
+
+
+def test_needed_disk_space_follows_the_entry_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.server.engine.disk_space._SAMPLE_COUNT_MIN", 10)
+    service = Service(NoStateMachine, keep_bytes=10**13, discard=True)
+    # A lone checkpoint does not count as a sample of small entries.
+    for count, ratio in [(0, 1.02), (19, 1.02 + 8 / 951)]:
+        service.write(count)
+        needed = service.peer.running.status(service.peer.now())["diskNeeded"]
+        assert needed["total"] == pytest.approx(ratio * 10**13, rel=1e-4)
+        assert (needed["total"] - needed["free"]) >> 20 == 128
 
 
 def test_shortage_ends_without_room_for_a_third_snapshot() -> None:
@@ -256,6 +267,65 @@ def test_state_on_disk_keeps_the_waiting_snapshot() -> None:
     assert (service.peer.log.snapshot.index, service.peer.log.snapshot.read(0, 9)) == (11, b"10")
 
 
+# --- backlogs ---------------------------------------------------------------------------------------------------------
+
+#: The number of entries that the following tests retain.
+KEPT_COUNT = 24
+
+
+def write_slowly(service: Service, count: int) -> int:
+    """Write in small steps, and return the most entries that a running peer has after a step."""
+    peak = 0
+    for _ in range(count // 2):
+        service.write(2)
+        peak = max(peak, *(peer.log.last_index - peer.log.snapshot.index for peer in service.alive))
+    return peak
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "earlier_count", "missed_count"),
+    [(Service.wipe, 2, 42), (Service.kill, 2, 42), (Service.kill, 44, 26)],
+    ids=["wiped", "down", "down with a waiting snapshot"],
+)
+def test_backlog_is_captured_where_due(
+    fault: Callable[[Service, str], None], earlier_count: int, missed_count: int
+) -> None:
+    service = Service(size=3, keep_bytes=KEPT_COUNT * SIZE)
+    write_slowly(service, earlier_count)
+    fault(service, "3")
+    write_slowly(service, missed_count)
+    service.deploy(Total, "3")
+    assert service.peers["3"].machine.restored == []
+    assert write_slowly(service, KEPT_COUNT) <= 2.5 * KEPT_COUNT
+
+
+@pytest.mark.parametrize("step", [1, 0], ids=["accepted", "refused"])
+def test_replay_without_a_waiting_snapshot_captures_after_the_guards_check(step: int) -> None:
+    service = Service(keep_bytes=10 * SIZE)
+    service.write(19)
+    service.kill("1")
+    service.peer.disk.unlink("/data/snap.next")
+    service.deploy(partial(Total, step=step))
+    if step:
+        service.write(1)
+        assert (service.peer.log.snapshot.index, service.peer.log.snapshot.read(0, 9)) == (11, b"10")
+    else:
+        assert service.snapshot_files() == ["snap"]
+
+
+def test_unfinished_snapshot_delays_a_follower_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Service(size=3, keep_bytes=10 * SIZE)
+    service.peer = service.leader()
+    follower = next(peer for peer in service.alive if peer is not service.peer)
+    for peer in service.alive:
+        monkeypatch.setattr(peer.host, "in_background", lambda *_: None)
+    service.write(30)
+    assert (service.peer.machine.total, follower.machine.total) == (30, 25)
+    service.run(10.0)
+    assert follower.machine.total == 30
+
+
 # --- plain logs -------------------------------------------------------------------------------------------------------
 
 
@@ -270,6 +340,31 @@ def test_plain_log_discards_all_but_the_newest_entries() -> None:
     assert service.readable_count == 8
     service.fill_disk()
     assert service.readable_count == 5
+
+
+@pytest.mark.parametrize(
+    ("compact", "remedy"),
+    [({"keep_bytes": 2 * SIZE}, f"keepBytes to {SIZE} "), ({"keep_bytes": SIZE, "keep_files": 2}, "keepFiles to 0")],
+)
+def test_full_disk_discards_only_to_free_space(compact: dict[str, int], remedy: str) -> None:
+    service = Service(NoStateMachine, discard=True, **compact)
+    service.write(3)  # The last update begins the second file.
+    service.fill_disk()
+    oldest_file = service.peer.log.index_files()[0]
+    assert service.peer.log.first_index == 1
+    assert remedy in str(service.blocker)
+    service.configure("1", keep_bytes=SIZE, discard=True)
+    service.deploy(NoStateMachine)
+    assert oldest_file not in service.peer.log.index_files()
+
+
+def test_large_file_is_discarded_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Service(NoStateMachine, keep_bytes=2 * SIZE, after_bytes=SIZE, discard=True)
+    monkeypatch.setattr(type(service.peer.settings), "small_file_size", SIZE)
+    service.write(3)
+    assert (service.peer.log.first_index, service.blocker) == (1, None)
+    service.write(1)
+    assert service.readable_count == 2
 
 
 def test_plain_log_keeps_everything_unless_it_opts_in(caplog: pytest.LogCaptureFixture) -> None:

@@ -222,6 +222,7 @@ def everywhere(cluster: Cluster, **status: Any) -> Cluster:
         ({}, "data.compact.discard on all members", "data.compact.discard on all members"),
         ({"keepBytes": 1}, "data.compact.discard on all members", "data.compact.discard on all members"),
         ({"keepBytes": 1, "discard": True}, "why no entries are discarded", "lower data.compact.keepBytes"),
+        ({"keepBytes": 1, "discard": True, "compactionWaitsFor": "a file"}, "why no entries", "unblock the compaction"),
         ({"stateMachine": "Words"}, "Enable snapshots", "enable snapshots"),
         ({"stateMachine": "Words", "keepBytes": 1}, "Enable snapshots", "lower data.compact.keepBytes"),
     ],
@@ -230,6 +231,14 @@ def test_remedies_fit_the_retention(healthy: Cluster, status: dict[str, Any], fo
     disk, log = findings(everywhere(healthy, **status), "a", logSize=10**10, diskFree=10**8)
     assert for_log in log.remedy
     assert for_disk in disk.remedy
+
+
+@pytest.mark.parametrize(("size_gib", "free_gib", "is_small"), [(20, 15, False), (19, 15, True), (90, 14, True)])
+def test_small_disk_is_reported_early(healthy: Cluster, size_gib: int, free_gib: int, is_small: bool) -> None:
+    cluster = everywhere(healthy, discard=True, diskNeeded={"total": 20 << 30, "free": 15 << 30})
+    found = findings(cluster, "a", diskSize=size_gib << 30, diskFree=free_gib << 30)
+    assert [each.kind for each in found] == ["disk too small"] * is_small
+    assert all("needs 20,480 MiB, and lacks at least 1,024 MiB" in each.message for each in found)
 
 
 def test_state_machine_may_retain_twice_its_keep_bytes(healthy: Cluster) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
-from zmqraft.config.settings import Settings
+from zmqraft.config.settings import CompactSettings, Settings
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
@@ -27,6 +27,42 @@ _NOTICE_INTERVAL = 0.5
 _NOTICE_TTL = 1.5
 #: Seconds without a response before a peer is treated as unavailable.
 _CONTACT_TIMEOUT = 3.0
+#: The bytes that each entry takes in the tables of its file: an offset and a checksum.
+_ENTRY_OVERHEAD = 8
+#: The unused part of those tables, as a fraction of the entries. A file of 32 MiB has up to 512 KiB of tables.
+_TABLE_OVERHEAD_RATIO = 0.02
+#: The bytes for preallocation, and for old entries that stay because only whole files are deleted.
+_FILE_MARGIN = 128 << 20
+#: The most free bytes that a peer requires to accept writes.
+_RESERVE = 64 << 20
+#: Seconds until a peer notices that it should delete old entries.
+_COMPACTION_DELAY = 2
+#: A log with fewer entries says little about their size, because it may have only checkpoints.
+_SAMPLE_COUNT_MIN = 1000
+
+
+def disk_size_needed(
+    compact: CompactSettings, *, entry_size: float, snapshot_size: int = 0, write_rate: float = 0
+) -> int:
+    """Return the bytes of disk space that a peer needs (docs/sizing.md, "Retained entries").
+
+    Args:
+        compact: Settings with a number in ``keep_bytes``. Without ``discard``, they are those of a state machine.
+        entry_size: The average bytes of an entry, with its header.
+        snapshot_size: The bytes of a snapshot, with its request ids.
+        write_rate: The bytes of new entries per second.
+    """
+    kept_size = compact.promised_size or 0
+    log_size = kept_size + _COMPACTION_DELAY * write_rate
+    if not compact.discard:
+        log_size += 1.5 * max(kept_size, compact.after_bytes or 0, snapshot_size)
+    return _files_size_max(log_size, entry_size, snapshot_size) + _RESERVE
+
+
+def _files_size_max(log_size: float, entry_size: float, snapshot_size: int) -> int:
+    """Return the most bytes that a peer's files take while it has ``log_size`` bytes of entries."""
+    overhead = log_size * (_ENTRY_OVERHEAD / entry_size + _TABLE_OVERHEAD_RATIO)
+    return math.ceil(log_size + overhead) + 2 * snapshot_size + _FILE_MARGIN
 
 
 class DiskMonitor:
@@ -36,7 +72,9 @@ class DiskMonitor:
         self._raft = raft
         self._log = log
         self._secret = settings.secret
-        self._promised_size = settings.data.compact.promised_size
+        self._compact = settings.data.compact
+        # What the settings needed when the current shortage began, in bytes.
+        self._needed_size = 0
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
@@ -72,9 +110,25 @@ class DiskMonitor:
             self._set_shortage(self._log.shortage(snapshot_size))
             self.spare_size = math.inf if self.shortage is None else self._log.spare_size()
 
+    def estimate(self, log_size: int) -> dict[str, int]:
+        """Return the bytes that the settings need in ``total``, and how many of those must still be ``free``."""
+        log = self._log
+        count = log.last_index - log.snapshot.index
+        entry_size = log_size / count if count >= _SAMPLE_COUNT_MIN else math.inf
+        snapshot_size = log.snapshot.size + log.request_index.packed_size
+        total = disk_size_needed(self._compact, entry_size=entry_size, snapshot_size=snapshot_size)
+        used = _files_size_max(log_size, entry_size, snapshot_size)
+        return {"total": total, "free": max(total - used, 0)}
+
     def _set_shortage(self, shortage: str | None) -> None:
-        if shortage is not None and self._promised_size:
-            shortage += f"; data.compact.keepBytes retains at least {self._promised_size} bytes of the log"
+        if shortage is not None and self._compact.promised_size:
+            if self.shortage is None:
+                log_size = self._log.size_between(self._log.first_index, self._log.last_index)
+                self._needed_size = self.estimate(log_size)["total"]
+            shortage += (
+                f"; data.compact.keepBytes retains at least {self._compact.promised_size} bytes of the log, "
+                f"so plan for {self._needed_size >> 20:,} MiB of disk space or more"
+            )
         if shortage is not None and self.shortage is None:
             logger.warning("%s: the disk is nearly full, so this peer rejects updates: %s", self._raft.id, shortage)
         elif shortage is None and self.shortage is not None:

@@ -788,6 +788,15 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
                 _disk_space_remedy(cluster, peer),
                 blocks_writes=has_quorum and len(with_space) < cluster.quorum,
             )
+        elif missing_size := _missing_disk_size(peer):
+            yield Finding(
+                "disk too small",
+                (peer.id,),
+                f"The disk of {peer.id} is too small for data.compact.keepBytes: the peer needs "
+                f"{peer.status['diskNeeded']['total'] >> 20:,} MiB, and lacks at least {missing_size >> 20:,} MiB.",
+                "Before it fills, enlarge the disk, delete unrelated files, or lower data.compact.keepBytes and "
+                "restart, which DELETES old entries.",
+            )
         elif free is not None and free < _DISK_FREE_MIN:
             yield Finding(
                 "disk filling",
@@ -804,6 +813,17 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _missing_disk_size(peer: PeerResponse) -> int:
+    """Return the bytes that a peer's disk lacks for its retention settings, or 0."""
+    status = peer.status
+    needed: dict[str, int] | None = status.get("diskNeeded")
+    is_unbounded = _is_plain_log(peer) and not status.get("discard")
+    if needed is None or status["diskFree"] is None or is_unbounded:
+        return 0
+    # The free space matters too, because other files may share the disk.
+    return int(max(needed["total"] - status["diskSize"], needed["free"] - status["diskFree"], 0))
+
+
 def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
     if peer.id in cluster.objects:
         shrink = "delete data with commands, which the cluster still accepts"
@@ -811,6 +831,8 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
         shrink = "restart it with the state machine of the other members"
     elif _is_plain_log(peer) and not peer.status.get("discard"):
         shrink = _BOUND_PLAIN_LOG
+    elif peer.status.get("discard") and (blocker := peer.status["compactionWaitsFor"]):
+        shrink = f"unblock the compaction (see zmqraft status){cluster.quote(blocker)}"
     elif peer.status.get("discard"):
         shrink = "lower data.compact.keepBytes and restart, which DELETES old entries"
     elif peer.status.get("keepBytes"):
