@@ -7,11 +7,12 @@ import json
 import re
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,8 +22,10 @@ from support.sqlite_stores import SqliteLogWithSnapshots, open_log
 from support.writers import commit_all
 from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft
 from zmqraft.api import LogStore, SnapshotBase
+from zmqraft.backup import download
 from zmqraft.config.loading import load_settings
-from zmqraft.errors import PeerFailedError
+from zmqraft.errors import CorruptionError, PeerFailedError
+from zmqraft.protocol import EntryBatch
 from zmqraft.server import CompactSettings, build_peer
 from zmqraft.server.monitor.metrics import PeerCollector
 from zmqraft.server.offline.compact import compact_offline
@@ -246,6 +249,103 @@ def test_backup_has_the_retained_entries(tmp_path: Path, machine: type[Count] | 
         assert new.readable("b") == [*range(20, 30)]
         if machine is not None:
             assert new.client().apply(b"count") == b"30"
+
+
+def interrupt_download(patch: pytest.MonkeyPatch, action: Callable[[], None], *, has_begun: bool) -> None:
+    """Run an action before a backup reads the log, or when it has received only the first entry."""
+    subscriber = download._BackupSubscriber
+
+    def items(urls: list[str], **options: Any) -> Generator[object]:
+        if has_begun:
+            with subscriber(urls, **options) as log:
+                while not isinstance(item := log.get_batch(timeout=WAIT_TIMEOUT_S), EntryBatch):
+                    yield item
+            yield item.slice(item.first_index, item.first_index)
+            options["last_index"] = item.first_index
+        action()
+        with subscriber(urls, **options) as log:
+            while True:
+                yield log.get_batch(timeout=WAIT_TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def subscribe(urls: list[str], **options: Any) -> Iterator[Mock]:
+        with contextlib.closing(items(urls, **options)) as stream:
+            yield Mock(get_batch=Mock(side_effect=stream))
+
+    patch.setattr(download, "_BackupSubscriber", subscribe)
+
+
+@with_and_without_state
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] | None, has_begun: bool) -> None:
+    def burst() -> None:
+        old.write(10)
+        wait_for(lambda: first_index(old.peers["a"]) > 1, "the compaction")
+        old.compact()
+
+    backups = tmp_path / "backups"
+    backups.mkdir()
+    with Retaining(tmp_path / "old", "a", machine) as old:
+        old.fill()
+        old.run(f"backup {backups}/earlier")
+        earlier = (backups / "earlier").read_bytes()
+        with pytest.MonkeyPatch.context() as patch:
+            interrupt_download(patch, burst, has_begun=has_begun)
+            text = old.run(f"backup {backups}/overtaken", status=0 if machine else 1)
+        assert "while the writers are paused" in text
+        assert "warning" not in old.run(f"backup {backups}/paused")
+    assert (backups / "earlier").read_bytes() == earlier
+    with Retaining(tmp_path / "new", "a", machine) as new:
+        new.run(f"restore --copy {backups}/paused a")
+        new.start()
+        assert new.readable() == [*range(20, 30)]
+    if machine is None:
+        assert {path.name for path in backups.iterdir()} == {"earlier", "paused"}
+        return
+    assert "has the whole state, but only 0 bytes" in text
+    with Retaining(tmp_path / "state", "a", machine) as new:
+        new.run(f"restore --copy {backups}/overtaken a")
+        new.start()
+        assert new.client().apply(b"count") == b"20"
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_discard_that_leaves_enough_fails_only_a_begun_download(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool
+) -> None:
+    with Retaining(tmp_path, "a", None) as cluster:
+        cluster.start()
+        cluster.write(20)
+        interrupt_download(monkeypatch, cluster.compact, has_begun=has_begun)
+        assert "warning" not in cluster.run(f"backup {tmp_path}/backup", status=1 if has_begun else 0)
+
+
+@with_and_without_state
+def test_backup_of_a_short_log_does_not_warn(tmp_path: Path, machine: type[Count] | None) -> None:
+    with Retaining(tmp_path, "a", machine) as cluster:
+        cluster.fill()
+        cluster.run("snapshot --yes a")
+        assert "warning" not in cluster.run(f"backup {tmp_path}/backup")
+
+
+def test_recovery_offers_the_waiting_snapshot_for_a_corrupt_one(tmp_path: Path) -> None:
+    with Retaining(tmp_path, "a", Count) as cluster:
+        cluster.fill()
+        cluster.write(10)
+        wait_for(lambda: first_index(cluster.peers["a"]) > 1, "the compaction")
+        cluster.compact()
+        cluster.write(2)
+        cluster.peers["a"].close()
+        flip(cluster.settings["a"].data.snapshot_path, -1)
+        text = cluster.run("data recover a", status=1, answer=b"n\n")
+        assert "waiting snapshot" in text
+        assert "Subscribers can no longer read" in text
+        with pytest.raises(CorruptionError, match="data recover"):
+            cluster.start()
+        cluster.run("data recover a", answer=b"y\n")
+        cluster.start()
+        assert cluster.readable() == [30, 31]
+        assert cluster.client().apply(b"count") == b"32"
 
 
 @with_and_without_state
