@@ -358,6 +358,18 @@ def test_full_disk_discards_only_to_free_space(compact: dict[str, int], remedy: 
     assert oldest_file not in service.peer.log.index_files()
 
 
+@pytest.mark.parametrize("count", [1, 60], ids=["one file", "no quorum"])
+def test_full_disk_never_advises_discarding_everything(count: int) -> None:
+    service = Service(NoStateMachine, size=3, keep_bytes=40 * SIZE, discard=True)
+    service.write(count)
+    service.fill_disk()
+    if count > 1:
+        service.kill("2")
+        service.kill("3")
+        service.deploy(NoStateMachine, "1")
+    assert str(service.blocker).endswith("Enlarge the disk, or delete unrelated files")
+
+
 def test_large_file_is_discarded_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service(NoStateMachine, keep_bytes=2 * SIZE, after_bytes=SIZE, discard=True)
     monkeypatch.setattr(type(service.peer.settings), "small_file_size", SIZE)

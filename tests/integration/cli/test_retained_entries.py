@@ -313,10 +313,14 @@ def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] |
 def test_discard_that_leaves_enough_fails_only_a_begun_download(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool
 ) -> None:
+    def discard() -> None:
+        cluster.write(3)
+        cluster.compact()
+
     with Retaining(tmp_path, "a", None) as cluster:
         cluster.start()
         cluster.write(20)
-        interrupt_download(monkeypatch, cluster.compact, has_begun=has_begun)
+        interrupt_download(monkeypatch, discard, has_begun=has_begun)
         assert "warning" not in cluster.run(f"backup {tmp_path}/backup", status=1 if has_begun else 0)
 
 

@@ -97,7 +97,7 @@ class ApplyMonitor:
             self._has_warned = True
             logger.warning(
                 "%s: the state machine has kept work waiting for %.0f s, and has applied %d of %d committed entries. "
-                "Unless it is restoring a snapshot or replaying the log, look for a call that is slow or hangs",
+                "Unless it is writing or restoring a snapshot or replaying the log, look for a slow or hung call",
                 self._raft.id,
                 self.delay,
                 last_applied,

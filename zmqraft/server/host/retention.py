@@ -115,10 +115,14 @@ def why_discard_frees_nothing(log: LogBase, settings: Settings, applied: int) ->
     missing_size = (settings.data.compact.promised_size or 0) - later_size
     if missing_size <= 0:
         return None
+    problem = "discarding frees no space, because only whole files are deleted, and the next one has entries to keep"
+    if applied < log.last_index or not later_size:
+        # A size from a peer that is behind, or that has no later file, would discard far more than that file.
+        return f"{problem}. Enlarge the disk, or delete unrelated files"
     return (
-        "discarding frees no space, because only whole files are deleted, and the next one has entries to keep. "
-        f"Enlarge the disk to fit {missing_size:,} more bytes of entries, or temporarily lower data.compact.keepBytes "
-        f"to {later_size} and restart, which DELETES the entries up to {last_index}"
+        f"{problem}. Enlarge the disk to fit {missing_size:,} more bytes of entries, or temporarily lower "
+        f"data.compact.keepBytes to {later_size} and restart, which DELETES all but that many bytes of entries (now "
+        f"those up to {last_index} of {applied})"
     )
 
 
