@@ -25,7 +25,7 @@ from bench.scenarios.monitoring import monitoring
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory, result_memory
-from bench.scenarios.retention import retention
+from bench.scenarios.retention import long_log, retention
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
 from bench.scenarios.subscribers import subscribers
@@ -51,6 +51,7 @@ cli = click.Group(
         install_zmq_raft,
         large,
         log,
+        long_log,
         memory,
         monitoring,
         pipelining,

@@ -65,6 +65,11 @@ def test_retention(bench: Bench) -> None:
     assert "state on disk" in output, errors
 
 
+def test_long_log(bench: Bench) -> None:
+    _, output, errors = bench("long-log --mib 2")
+    assert "copy: the new member" in output, errors
+
+
 def test_pipelining(bench: Bench) -> None:
     _, output, errors = bench("pipelining --rounds 1 --seconds 0.1")
     assert re.search(r"^\| 10 +\| +100 \| +[1-9][\d,]* \|", output, re.M), errors
