@@ -461,7 +461,7 @@ def _stalled(cluster: Cluster) -> Iterator[Finding]:
             (peer.id,),
             f"The state machine of {peer.id} has kept work waiting for {status['applyDelaySeconds']:,.0f} s. It has "
             f"applied {status['lastApplied']:,} of {status['commitIndex']:,} committed entries.",
-            f"If {peer.id} is restoring a snapshot or replaying its log, wait. Otherwise a call is slow or hangs: find "
+            f"If {peer.id} is busy with a snapshot or replaying its log, wait. Otherwise a call is slow or hangs: find "
             f"it with a stack dump (py-spy dump), and restart {peer.id}.",
             blocks_writes=cluster.leader is not None and cluster.leader.peer is peer,
             transient=True,
