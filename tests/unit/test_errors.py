@@ -45,7 +45,11 @@ def test_handles_deep_nesting_and_huge_integers() -> None:
 
 def test_errors_survive_pickling() -> None:
     """Celery and multiprocessing pickle the exception of a task. A pool hangs if it cannot be unpickled."""
-    arguments = {errors.ConfigUpdateRefusedError: ("first", "second"), errors.EntriesCompactedError: (1, 5, 2)}
+    arguments = {
+        errors.ConfigUpdateRefusedError: ("first", "second"),
+        errors.EntriesCompactedError: (1, 5, 2),
+        errors.ProducerError: ("first", [(None, b"data")]),
+    }
     for _, cls in inspect.getmembers(errors, inspect.isclass):
         if issubclass(cls, errors.ZmqRaftError):
             error = cls(*arguments.get(cls, ["first"]))

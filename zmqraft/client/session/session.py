@@ -587,7 +587,7 @@ class ClientSession:
         """Record the success of a request, which proves that the leader can commit."""
         self.detector.on_commit(request, now)
         if self._outage is not None:
-            self._end_outage()
+            self.end_outage()
         self.last_update_index = max(self.last_update_index, index)
 
     def fail(self, request: Request, error: Exception) -> None:
@@ -848,7 +848,8 @@ class ClientSession:
         step_max_s = self._grace_delay_s + 2 * self.detector.timeout_s * self._peers.backoff
         self._outage.count(now, step_max_s, problem)
 
-    def _end_outage(self) -> None:
+    def end_outage(self) -> None:
+        """Record that requests are served again."""
         if self._outage is not None:
             self._outage.end()
             self._outage = None
@@ -1018,7 +1019,7 @@ class ClientSession:
         self.detector.start(self.url, now)
         self.search_problem = None
         if not self.is_producer:  # Only a commit ends a producer's wait.
-            self._end_outage()
+            self.end_outage()
         if self.follows_leader:
             self.counters.leaders += 1
             self._order.sent_max = math.inf if self.is_zmqraft else _NODE_IN_FLIGHT_MAX

@@ -362,7 +362,7 @@ class CallSession(ClientSession):
             self.remove(rpc)
             self._send(rpc, now)
         self.search_problem = None
-        self._end_outage()
+        self.end_outage()
 
     @property
     def _is_local_leader(self) -> bool:
