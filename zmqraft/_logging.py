@@ -9,12 +9,10 @@ Records may quote untrusted data, so their control characters are escaped before
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import contextvars
 import logging
 import math
-import os
 import re
 import sys
 import threading
@@ -23,6 +21,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
+
+from zmqraft._process import call_after_fork, call_around_fork, call_at_exit, is_multiprocessing_child, running_loop
 
 #: The number of queued records at which new records are dropped. The limit is doubled for critical records, such as the
 #: one that says why a peer has stopped.
@@ -182,7 +182,7 @@ class LogQueue:
             try:
                 writer = threading.Thread(target=self._write, name="zmqraft logging", daemon=True)
                 writer.start()
-                if _is_multiprocessing_child():
+                if is_multiprocessing_child():
                     # Such a child runs no atexit hooks, so nothing would flush the queue when it exits. But the child
                     # does wait for threads that are not daemons, so let such a thread wait for the writer.
                     threading.Thread(target=writer.join, args=[EXIT_WAIT], name="zmqraft flush", daemon=False).start()
@@ -219,26 +219,10 @@ class LogQueue:
             logging.getLogger("zmqraft").warning("dropped %d log records: a log handler was blocked or slow", count)
 
 
-def _is_multiprocessing_child() -> bool:
-    """Return whether `multiprocessing` has started this process, without importing that module."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    parent_process = getattr(multiprocessing, "parent_process", None)
-    return parent_process is not None and parent_process() is not None
-
-
-def running_loop() -> object:
-    """Return the event loop that runs in this thread, or None. This avoids the slow import of asyncio."""
-    try:
-        return sys.modules["asyncio"].get_running_loop()
-    except (KeyError, AttributeError, RuntimeError):
-        # asyncio is not imported, is still being imported, or has no running loop.
-        return None
-
-
 LOG_QUEUE: Final = LogQueue()
-atexit.register(LOG_QUEUE.flush, EXIT_WAIT)
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(before=LOG_QUEUE.pause, after_in_parent=LOG_QUEUE.resume, after_in_child=LOG_QUEUE.reset)
+call_at_exit(partial(LOG_QUEUE.flush, EXIT_WAIT))
+call_around_fork(LOG_QUEUE.pause, LOG_QUEUE.resume)
+call_after_fork(LOG_QUEUE.reset)
 
 
 def get_logger(name: str) -> logging.Logger:

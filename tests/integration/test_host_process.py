@@ -1,8 +1,13 @@
-"""An embedded peer works in a process whose application keeps the GIL or the default executor busy."""
+"""An embedded peer shares its process with an application (docs/configuration.md, "Process-wide side effects")."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import logging
+import os
+import random
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,6 +34,29 @@ def test_peer_only_lowers_switch_interval(tmp_path: Path, layer: str, before: fl
     peer = ZmqRaft.local(Words(), tmp_path) if layer == "log" else Peer.local(KeyValue(), tmp_path)
     with peer:
         assert sys.getswitchinterval() == pytest.approx(after)
+
+
+def process_state() -> dict[str, object]:
+    umask = os.umask(0o022)
+    os.umask(umask)
+    loggers = [logging.getLogger(), logging.getLogger("zmqraft")]
+    return {
+        "umask": umask,
+        "directory": Path.cwd(),
+        "environment": dict(os.environ),
+        "random": random.getstate(),
+        "collector": (gc.isenabled(), gc.get_threshold()),
+        "signals": [signal.getsignal(number) for number in signal.Signals],
+        "logging": [(logger.level, list(logger.handlers)) for logger in loggers],
+    }
+
+
+def test_peer_leaves_other_process_state_alone(tmp_path: Path) -> None:
+    before = process_state()
+    with Peer.local(kv := KeyValue(), tmp_path) as peer:
+        peer.apply(kv.incr, "visits")
+        assert process_state() == before
+    assert process_state() == before
 
 
 def test_objects_need_no_default_executor(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from support.command import WAIT_TIMEOUT_S, free_url
 from support.guests import ASYNCIO, BLOCKING, CLIENTS, SECRET, Guest, settings_of
 from support.local_cluster import wait_for
 from support.process import run_program
-from zmqraft import Client, ClosedError, KeyValue, Peer
+from zmqraft import Client, ClosedError, KeyValue, Peer, _process
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.cli.keys import create_key
 from zmqraft.cli.log import _append
@@ -166,7 +166,9 @@ def interrupt(call: Callable[[], object], number: int, handler: Callable[[], obj
 def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It works, or is refused."""
     monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.05)
+    monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.05)
     monkeypatch.setattr(io_thread, "SIGNAL_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(_process, "SIGNAL_CHECK_INTERVAL_S", 0.05)
     guest, errors = open_guest(name), []
 
     def handler() -> None:
@@ -184,6 +186,7 @@ def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyte
 @each(BLOCKING)
 def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.2)
+    monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.2)
     for number in itertools.count():
         guest = open_guest(name)
         if not interrupt(guest.call, number, guest.close):
@@ -275,6 +278,7 @@ def test_close_returns_while_interrupted_code_holds_a_future(
     open_guest: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.01)
+    monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.01)
     guest, future = open_guest("ZmqRaft"), io_thread.RequestFuture[None]()
     driver = local_updates_of(guest.subject).client(io_thread.IoThread).driver
     with future._condition:
@@ -285,17 +289,17 @@ def test_close_returns_while_interrupted_code_holds_a_future(
 
 
 def test_close_gives_up_only_in_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.001)
+    monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.001)
     may_end = threading.Event()
     (thread := threading.Thread(target=may_end.wait, args=[WAIT_TIMEOUT_S])).start()
-    before = signal.signal(signal.SIGUSR1, lambda *_: io_thread.join(thread))
+    before = signal.signal(signal.SIGUSR1, lambda *_: _process.join(thread))
     try:
         signal.raise_signal(signal.SIGUSR1)
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert thread.is_alive()
     threading.Timer(0.05, may_end.set).start()
-    io_thread.join(thread)
+    _process.join(thread)
     assert not thread.is_alive()
 
 

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from zmqraft._collector import paused_collector, stack_of
+from zmqraft._process import paused_collector, stack_of
 
 #: Evaluates its argument while another thread runs a task.
 READER = """
@@ -46,7 +46,7 @@ assert gc.isenabled()
 
 FORK = """
 import gc, os
-from zmqraft._collector import paused_collector
+from zmqraft._process import paused_collector
 
 with paused_collector():
     if os.fork() == 0:

@@ -8,7 +8,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, cast, overload
 
-from zmqraft._logging import running_loop
+from zmqraft._process import running_loop
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal, call_result
 from zmqraft.asyncio.submissions import SubmittedFuture, end_block_in_loop
 from zmqraft.client.arguments import Bytes, ClientKeywords, ClientOptions, Urls, update_arguments

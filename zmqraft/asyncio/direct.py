@@ -15,7 +15,7 @@ from typing import Any
 
 import zmq
 
-from zmqraft._logging import running_loop
+from zmqraft._process import running_loop
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command

@@ -23,10 +23,9 @@ from typing import Any, TypeVar
 
 import zmq
 
-from zmqraft._logging import running_loop
+from zmqraft._process import check_process, running_loop
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.io_thread import check_process
 from zmqraft.client.io.requester import CallQueue, RequestFutureBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError

@@ -13,10 +13,10 @@ from typing import Literal
 
 import click
 
+from zmqraft._process import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, request_id_option
 from zmqraft.cli.output import Output, encode_data, notice
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
-from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.errors import EntriesCompactedError, NotSupportedError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.request_id import new_request_id

@@ -13,12 +13,12 @@ import contextlib
 import functools
 import ipaddress
 import math
-import os
 import socket
 import threading
 import time
 from collections.abc import Callable
 
+from zmqraft._process import call_after_fork
 from zmqraft.protocol.url import host_and_port
 
 #: The delay between two lookups of a name, in seconds. It doubles with each failure.
@@ -206,5 +206,4 @@ def _reset_after_fork() -> None:
     _endpoint.cache_clear()
 
 
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_reset_after_fork)
+call_after_fork(_reset_after_fork)

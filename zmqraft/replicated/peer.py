@@ -15,9 +15,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from zmqraft._process import wait_in_steps
 from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import ClientOptions, parse_urls
-from zmqraft.client.io.io_thread import wait_in_steps
 from zmqraft.client.io.waiting import run
 from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,

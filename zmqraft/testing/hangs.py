@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Final
 
-from zmqraft._collector import paused_collector, stack_of
+from zmqraft._process import paused_collector, stack_of
 
 #: Seconds after which a call counts as stuck.
 HANG_TIMEOUT: Final = 3.0

@@ -23,10 +23,10 @@ from support.fake_peers import fake_peers, numbers
 from support.local_cluster import SECRET, cluster_settings, free_url, wait_for
 from support.process import run_program, run_python
 from zmqraft._logging import LOG_QUEUE
+from zmqraft._process import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.io import endings, submissions
-from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError, CommandError, DiskFullError, RequestTimeoutError
 from zmqraft.protocol import LogEntry, Protocols

@@ -52,7 +52,7 @@ def test_only_file_system_module_does_io() -> None:
             if (path.name, names) == ("stored_snapshots.py", ["time"]):
                 continue  # only to let another thread take a lock
             for name in names:
-                inward = name == "zmqraft.core.configuration" or name.split(".")[:2] in (
+                inward = name in ("zmqraft.core.configuration", "zmqraft._process") or name.split(".")[:2] in (
                     ["zmqraft", part]
                     for part in ("errors", "constants", "_logging", "_accel", "_speedups", "api", "protocol", "storage")
                 )

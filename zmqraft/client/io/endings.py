@@ -5,15 +5,12 @@ Producers follow the same rules as the futures of clients and peers. See docs/lo
 
 from __future__ import annotations
 
-import atexit
-import functools
 import os
 import sys
-import weakref
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, TypeAlias
 
-from zmqraft._logging import LOG_QUEUE
+from zmqraft._process import WeakHooks, call_at_exit, watch_worker_exit
 
 #: The longest wait for pending updates after an exception has ended a block, in seconds.
 EXIT_WAIT_S: Final = 10.0
@@ -28,7 +25,8 @@ class Writer(Protocol):
         """Warn of the updates that may be lost, without waiting."""
 
 
-_writers: Final[weakref.WeakValueDictionary[int, Writer]] = weakref.WeakValueDictionary()
+_exit_warnings: Final = WeakHooks()
+call_at_exit(_exit_warnings.run)
 
 
 async def end_block(error: BaseException | None, wait: Wait) -> None:
@@ -90,25 +88,5 @@ def _means_success(error: BaseException | None) -> bool:
 
 def warn_at_exit(writer: Writer) -> None:
     """Call `Writer.on_exit` when the process exits, if the writer still exists."""
-    _writers[id(writer)] = writer
-    _watch_worker_exit(os.getpid())
-
-
-@functools.cache
-def _watch_worker_exit(_process_id: int) -> None:
-    """Once per process, arrange for the warning in a forked worker of `multiprocessing`, which skips `atexit`."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is not None and multiprocessing.parent_process() is not None:
-        multiprocessing.util.Finalize(None, _on_worker_exit, exitpriority=0)
-
-
-def _on_worker_exit() -> None:
-    _on_exit()
-    LOG_QUEUE.flush()
-
-
-@atexit.register
-def _on_exit() -> None:
-    for reference in _writers.valuerefs():
-        if (writer := reference()) is not None:
-            writer.on_exit()
+    _exit_warnings.add(writer, type(writer).on_exit)
+    watch_worker_exit(os.getpid())

@@ -10,7 +10,6 @@ bytecodes. The handler may raise KeyboardInterrupt there, or use the client whil
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import os
 import socket
@@ -21,19 +20,27 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from operator import attrgetter
-from types import FrameType
 from typing import Any, TypeVar
 
 import zmq
 
 from zmqraft._logging import LOG_QUEUE, get_logger
+from zmqraft._process import (
+    HANDLER_WAIT_S,
+    SIGNAL_CHECK_INTERVAL_S,
+    check_interpreter,
+    check_native_threads,
+    check_process,
+    in_signal_handler,
+    wait_in_steps,
+)
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.requester import RequestFutureBase
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import ClosedError, ConfigurationError, attach_request_id
+from zmqraft.errors import ClosedError, attach_request_id
 
 _log = get_logger("zmqraft.client")
 
@@ -41,84 +48,8 @@ _log = get_logger("zmqraft.client")
 _POLL_MAX_S = 3600.0
 #: How long the I/O thread waits at most for woken callers to resume, in seconds. See `IoThread._await_released`.
 _RESUME_TIMEOUT_S = 0.005
-#: The longest time for which a signal handler waits for another thread, in seconds.
-HANDLER_WAIT_S = 3.0
-#: Maximum duration of one blocking wait, in seconds. If a POSIX signal arrives just before a thread blocks, Python runs
-#: its handler only once the thread wakes up.
-SIGNAL_CHECK_INTERVAL_S = 0.5
-#: The longest time for which one thread may hold the GIL while a peer's thread waits, in seconds.
-_SWITCH_INTERVAL_S = 0.001
 
 _T = TypeVar("_T")
-
-
-def check_process(process_id: int, what: str) -> None:
-    """Reject the use of a client or peer in a forked child, which inherits its locks but not its threads.
-
-    Raises:
-        ClosedError: The current process is not ``process_id``.
-    """
-    if os.getpid() != process_id:
-        raise ClosedError(
-            f"the {what} was started in process {process_id}, and does not survive a fork; start one in each worker "
-            "instead (with gunicorn, remove --preload, or start it in the post_fork hook)"
-        )
-
-
-def check_interpreter() -> None:
-    """Raise ClosedError in the last phase of the interpreter's exit, in which daemon threads no longer run."""
-    if sys.is_finalizing():
-        raise ClosedError("the interpreter is shutting down; make this call earlier, such as in an atexit hook")
-
-
-def join(thread: threading.Thread) -> None:
-    """Wait for a thread that was told to stop, unless that could take forever.
-
-    If the caller is a signal handler, the interrupted code may hold a lock that the thread needs in order to stop. So a
-    signal handler waits only for a limited time, and the thread stops after the handler has returned.
-    """
-    if sys.is_finalizing() or not thread.is_alive():
-        return
-    thread.join(HANDLER_WAIT_S)
-    if thread.is_alive() and in_signal_handler():
-        _log.warning("close() was called in a signal handler, and returns before the thread %r has ended", thread.name)
-    else:
-        thread.join()
-
-
-def wait_in_steps(wait: Callable[[float], bool], timeout: float | None = None) -> bool:
-    """Call a blocking ``wait`` with timeouts of at most `SIGNAL_CHECK_INTERVAL_S`. Return whether it has succeeded."""
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
-    while (remaining := deadline - time.monotonic()) > SIGNAL_CHECK_INTERVAL_S:
-        if wait(SIGNAL_CHECK_INTERVAL_S):
-            return True
-    return wait(max(remaining, 0))
-
-
-def in_signal_handler() -> bool:
-    """Return whether the caller runs inside a signal handler.
-
-    Python has no API for this. But a signal handler receives the frame that it has interrupted as an argument, and that
-    frame is also the handler's parent on the stack. So this looks for a function that was passed its own parent frame.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_back is not None:
-        parent = frame.f_back
-        if any(argument is parent for argument in _arguments_of(frame)):
-            return True
-        frame = parent
-    return False
-
-
-def _arguments_of(frame: FrameType) -> list[object]:
-    """Return the values of a running function's named parameters and of its ``*args``."""
-    names, varargs_name, _, values = inspect.getargvalues(frame)
-    arguments = [values.get(name) for name in names]
-    if varargs_name is not None:
-        varargs = values.get(varargs_name)
-        if isinstance(varargs, tuple):  # The function may have reassigned the name.
-            arguments += varargs
-    return arguments
 
 
 def complete(future: Future[Any], result: Any = None, error: BaseException | None = None) -> None:
@@ -147,28 +78,6 @@ def abandoned_call_error(message: str, request_id: bytes | None) -> RuntimeError
     error = RuntimeError(message)
     vars(error)["request_id"] = request_id
     return error
-
-
-def lower_switch_interval() -> None:
-    """Shorten the GIL's switch interval, so that busy application threads do not delay heartbeats and replies."""
-    if sys.getswitchinterval() > _SWITCH_INTERVAL_S:
-        sys.setswitchinterval(_SWITCH_INTERVAL_S)
-
-
-def check_native_threads() -> None:
-    """Raise ConfigurationError under gevent or eventlet, where one ZeroMQ poll would block all green threads."""
-    gevent = sys.modules.get("gevent.monkey")
-    eventlet = sys.modules.get("eventlet.patcher")
-    if gevent is not None and gevent.is_module_patched("threading"):
-        library = "gevent"
-    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
-        library = "eventlet"
-    else:
-        return
-    raise ConfigurationError(
-        f"zmqraft needs native threads, but {library} has monkey-patched the threading module; use threads "
-        "(gunicorn -k gthread, celery --pool threads), processes or asyncio instead"
-    )
 
 
 class _InterruptSafeCondition(threading.Condition):

@@ -17,18 +17,18 @@ import os
 import sys
 import time
 import warnings
-import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, Unpack
 
 from zmqraft._logging import get_logger
+from zmqraft._process import AFTER_FORK, HANDLER_WAIT_S, check_interpreter, check_process, in_signal_handler
 from zmqraft.client.arguments import ClientKeywords, ClientOptions, Urls, check_timeout
 from zmqraft.client.io.base import ClusterConstructors
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
-from zmqraft.client.io.io_thread import HANDLER_WAIT_S, IoThread, check_interpreter, check_process, in_signal_handler
+from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.requester import BATCH_SIZE_MAX, IN_FLIGHT_SIZE_MAX, Requester, new_session
 from zmqraft.client.session.requests import Request, update_request
 from zmqraft.constants import UPDATES_MAX
@@ -44,18 +44,6 @@ _DEPTH_MIN: Final = 4
 Update: TypeAlias = tuple[bytes | None, bytes]
 #: Callers that wait, by the number of their call. The pipeline removes a caller when its wait is over.
 Waiters: TypeAlias = dict[int, Signal]
-
-_pipelines: Final[weakref.WeakSet[Pipeline]] = weakref.WeakSet()
-
-
-def _seal_in_child() -> None:
-    """Keep a forked child from joining the queued updates of its parent, which no thread would send."""
-    for pipeline in _pipelines:
-        pipeline.is_sealed = True
-
-
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_seal_in_child)
 
 
 class _Batch:
@@ -142,7 +130,11 @@ class Pipeline:
         self._step_count = 0
         self._scheduled_at_count = -1
         requester.driver.on_end = self._end
-        _pipelines.add(self)
+        AFTER_FORK.add(self, Pipeline._seal_in_child)
+
+    def _seal_in_child(self) -> None:
+        """Keep a forked child from joining the queued updates of its parent, which no thread would send."""
+        self.is_sealed = True
 
     # --- in any thread ----------------------------------------------------------------------------------------------
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import threading
 import weakref
 from collections import OrderedDict, deque
@@ -19,6 +18,7 @@ from itertools import compress, groupby
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
+from zmqraft._process import AFTER_FORK
 from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_urls
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import InFlightLimit
@@ -52,17 +52,6 @@ _RELEASED: Final[Any] = None
 
 _owner_of: Final = attrgetter("owner")
 _requesters: Final[weakref.WeakValueDictionary[int, Requester]] = weakref.WeakValueDictionary()
-_queues: Final[weakref.WeakSet[CallQueue]] = weakref.WeakSet()
-
-
-def _revoke_seats() -> None:
-    """Make each call of a forked child reach `Driver.check`, which a call with a seat skips."""
-    for queue in _queues:
-        queue._seats.clear()
-
-
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_revoke_seats)
 
 
 def open_requesters() -> list[Requester]:
@@ -177,7 +166,11 @@ class CallQueue:
         self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
         # The last ``timeout`` argument that was validated, and the seconds that it stands for.
         self._valid_timeout: tuple[float | None, float] = (None, requester.options.timeout or math.inf)
-        _queues.add(self)
+        AFTER_FORK.add(self, CallQueue._revoke_seats)
+
+    def _revoke_seats(self) -> None:
+        """Make each call of a forked child reach `Driver.check`, which a call with a seat skips."""
+        self._seats.clear()
 
     def sibling(self, new_request: RequestFactory) -> CallQueue:
         """Return a queue for another kind of update. The calls of both queues are sent in one common order."""

@@ -8,13 +8,12 @@ and each request reports its outcome to a *sink*, a future-like object.
 
 from __future__ import annotations
 
-import os
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Never, Self, TypeVar, cast
 
+from zmqraft._process import AFTER_FORK
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest
@@ -32,19 +31,6 @@ if TYPE_CHECKING:
     ChunkT = typing_extensions.TypeVar("ChunkT", bound=SnapshotChunk, default=Never)
 else:
     ChunkT = TypeVar("ChunkT")
-
-
-_readers: weakref.WeakSet[EntryReader[Any]] = weakref.WeakSet()
-
-
-def _discard_batches() -> None:
-    """Make the first read of a forked child go to the queue, which refuses it."""
-    for reader in _readers:
-        reader._position = len(reader._batch)
-
-
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_discard_batches)
 
 
 class Reads(AsyncIterator[_T]):
@@ -72,7 +58,11 @@ class EntryReader(Generic[ChunkT]):
         self._batch = EntryBatch.empty(1)
         self._position = 0
         self.time_slice = queue.time_slice
-        _readers.add(self)
+        AFTER_FORK.add(self, EntryReader._discard_batch)
+
+    def _discard_batch(self) -> None:
+        """Make the first read of a forked child go to the queue, which refuses it."""
+        self._position = len(self._batch)
 
     def next_entry(self) -> LogEntry | None:
         """Return the next entry of the current batch, or None at its end."""

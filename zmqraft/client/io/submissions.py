@@ -17,16 +17,10 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from zmqraft._logging import get_logger
+from zmqraft._process import HANDLER_WAIT_S, SIGNAL_CHECK_INTERVAL_S, in_signal_handler
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
-from zmqraft.client.io.io_thread import (
-    HANDLER_WAIT_S,
-    SIGNAL_CHECK_INTERVAL_S,
-    RequestFuture,
-    ThreadSignal,
-    complete,
-    in_signal_handler,
-)
+from zmqraft.client.io.io_thread import RequestFuture, ThreadSignal, complete
 from zmqraft.client.io.requester import Requester
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.requests import LogInfo, LogInfoRequest

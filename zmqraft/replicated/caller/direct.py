@@ -27,9 +27,10 @@ from typing import Any, Final
 
 import zmq
 
+from zmqraft._process import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S, IoThread
+from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import RemoteProtocolError

@@ -19,8 +19,8 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import Any, Final
 
-from zmqraft._collector import pause_collector, resume_collector
 from zmqraft._logging import get_logger
+from zmqraft._process import pause_collector, resume_collector
 from zmqraft.config.settings import ObjectLimits
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
 from zmqraft.replicated.leader.worker import Aborted, Steps, TimedCall

@@ -20,7 +20,7 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from zmqraft._collector import stack_of
+from zmqraft._process import stack_of
 from zmqraft.server.host.interface import Wakeup
 
 _T = TypeVar("_T")

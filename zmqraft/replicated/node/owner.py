@@ -24,9 +24,9 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from zmqraft._logging import get_logger
+from zmqraft._process import call_after_fork
 from zmqraft.errors import ConfigurationError
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.storage.fs.file_system import call_after_fork
 
 with contextlib.suppress(ImportError):
     import fcntl

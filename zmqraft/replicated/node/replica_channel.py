@@ -14,8 +14,8 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import Final
 
+from zmqraft._process import check_process
 from zmqraft.api.ready_emitter import Emitter
-from zmqraft.client.io.io_thread import check_process
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.replicated.caller.calls import Channel, ChannelDriver, check_not_in_command
 from zmqraft.replicated.caller.session import Routing

@@ -23,7 +23,8 @@ from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
-from zmqraft._logging import get_logger, running_loop
+from zmqraft._logging import get_logger
+from zmqraft._process import running_loop
 from zmqraft.client.arguments import as_seconds
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import (

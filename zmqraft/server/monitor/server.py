@@ -9,7 +9,6 @@ import logging
 import re
 import socket
 import threading
-import weakref
 from collections.abc import Callable, Iterator
 
 import uvicorn
@@ -19,11 +18,11 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from zmqraft._logging import LOG_QUEUE, get_logger
+from zmqraft._process import AFTER_FORK
 from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.errors import ConfigurationError
 from zmqraft.server.monitor.app import make_app
 from zmqraft.server.monitor.source import PeerHealth
-from zmqraft.storage.fs.file_system import call_after_fork
 
 __all__ = ["serving"]
 
@@ -34,14 +33,6 @@ _CLOSE_TIMEOUT = 1
 #: Maximum number of HTTP connections. The peer needs the remaining file descriptors.
 _CONNECTIONS_MAX = 128
 _THREAD_NAME = "zmqraft web monitor"
-
-_listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-
-
-def _close_inherited() -> None:
-    """Close the listeners in a forked child, which would otherwise hold their ports after the parent exits."""
-    for listener in _listeners:
-        listener.close()
 
 
 def _filter_record(record: logging.LogRecord) -> bool:
@@ -54,7 +45,6 @@ def _filter_record(record: logging.LogRecord) -> bool:
     return LOG_QUEUE.defer(logging.getLogger(record.name), record)
 
 
-call_after_fork(_close_inherited)
 # Use a filter rather than uvicorn's logging options. Those options are global, so they would also silence an
 # application that runs in uvicorn.
 for _name in ("uvicorn.error", "uvicorn.access", "asyncio"):
@@ -158,7 +148,8 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
             f"the web monitor cannot use {host}:{port}: {error.strerror or error}; if the peer cannot bind its public "
             "address, set webmonitor.bind"
         ) from error
-    _listeners.add(listener)
+    # A forked child would otherwise hold the port after its parent exits.
+    AFTER_FORK.add(listener, socket.socket.close)
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run, args=([listener],), name=_THREAD_NAME, daemon=True)
     thread.start()

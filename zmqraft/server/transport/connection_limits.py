@@ -41,8 +41,8 @@ from typing import NamedTuple, TypeVar
 
 import zmq
 
+from zmqraft._process import call_after_fork
 from zmqraft.protocol.connections import NO_DESCRIPTOR_ERRORS, check_platform, read_tcp_info, reclaimers
-from zmqraft.storage.fs.file_system import call_after_fork
 
 # Unavailable on Windows, where `check_platform` prevents peers from starting.
 with contextlib.suppress(ImportError):

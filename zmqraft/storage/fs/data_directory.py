@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import math
-import weakref
 from pathlib import PurePath
 from typing import Final
 
+from zmqraft._process import AFTER_FORK
 from zmqraft.errors import ConfigurationError
 from zmqraft.storage.fs.failure import describe
-from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_after_fork
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 
 #: The reserve: the free bytes below which a leader rejects writes. The reserve has to hold the preallocated next index
 #: file (up to 16 MiB), the writes that arrive before the next check, and the state files. On a follower, it also holds
@@ -71,21 +71,9 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
-    _locks.add(cleanup)
+    # A forked child would otherwise hold the lock after its parent exits.
+    AFTER_FORK.add(cleanup, contextlib.ExitStack.close)
     return cleanup
-
-
-#: The results of `lock_directory`. Closing one releases its lock.
-_locks: weakref.WeakSet[contextlib.ExitStack] = weakref.WeakSet()
-
-
-def _release_all() -> None:
-    """Close inherited locks in a forked child, which would otherwise hold them after the parent exits."""
-    for lock in list(_locks):
-        lock.close()
-
-
-call_after_fork(_release_all)
 
 
 class DiskSpace:

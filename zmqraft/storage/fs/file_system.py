@@ -13,7 +13,7 @@ import socket
 import stat
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
@@ -198,12 +198,6 @@ class FileSystem(ABC):
     @abstractmethod
     def host_name(self) -> str:
         """Return the host name, for META segments."""
-
-
-def call_after_fork(function: Callable[[], None]) -> None:
-    """Register a function to run in the child process after each fork."""
-    if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-        os.register_at_fork(after_in_child=function)
 
 
 def _open(path: str, flags: int) -> int:

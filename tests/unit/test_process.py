@@ -1,0 +1,47 @@
+"""The hooks for forks and the exit, and the table of side effects in docs/configuration.md."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import zmqraft
+from zmqraft._process import WeakHooks
+
+#: For each row of the table, the calls that have its effect, and the modules that make them.
+EFFECTS = {
+    "open file limit": (["setrlimit("], {"connection_limits"}),
+    "switch interval": (["setswitchinterval("], {"_process"}),
+    "`fork`": (["register_at_fork("], {"_process"}),
+    "memory": (['"malloc_trim"'], {"connection_limits"}),
+    "threads": (["daemon=False", "sched_setscheduler("], {"_logging", "sockets"}),
+    "signals": (["signal.signal(", "os.kill("], {"lifespan", "connection"}),
+    "overdue commands": (["PyThreadState_SetAsyncExc"], {"worker"}),
+    "garbage collector": (["gc.disable(", "gc.freeze(", "gc.set_threshold("], {"_process"}),
+    "C's `rand()`": (["srand("], {"binding"}),
+    "logging": (["addFilter(", "filters.insert("], {"_logging", "server"}),
+    "exit": (["atexit.register"], {"_process", "connection", "peer"}),
+}
+
+
+def test_side_effects_are_documented() -> None:
+    """If this fails, update the table as well as `EFFECTS`. The command line owns its process, so it is exempt."""
+    root = Path(zmqraft.__file__).parent
+    sources = {path: path.read_text("utf-8") for path in root.rglob("*.py") if not path.is_relative_to(root / "cli")}
+    guide = (Path(__file__).parents[2] / "docs/configuration.md").read_text("utf-8")
+    for row, (calls, modules) in EFFECTS.items():
+        assert f"\n| {row} |" in guide
+        callers = [path.stem for path, source in sources.items() if any(call in source for call in calls)]
+        assert sorted(callers) == sorted(modules), row
+
+
+def test_hooks_run_only_for_live_owners() -> None:
+    hooks = WeakHooks()
+    seen: list[threading.Event] = []
+    kept = threading.Event()
+    hooks.add(kept, seen.append)
+    hooks.add(kept, threading.Event.set)
+    hooks.add(threading.Event(), seen.append)
+    hooks.run()
+    assert seen == [kept]
+    assert kept.is_set()

@@ -1,0 +1,272 @@
+"""Helpers for what we share with the application's process: forks, the exit, signals, threads and the collector.
+
+docs/configuration.md, "Process-wide side effects", lists what the application can notice.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import gc
+import inspect
+import math
+import os
+import sys
+import threading
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any, Final, TypeVar
+
+from zmqraft.errors import ClosedError, ConfigurationError
+
+#: The longest time for which a signal handler waits for another thread, in seconds.
+HANDLER_WAIT_S = 3.0
+#: Maximum duration of one blocking wait, in seconds. If a POSIX signal arrives just before a thread blocks, Python runs
+#: its handler only once the thread wakes up.
+SIGNAL_CHECK_INTERVAL_S = 0.5
+#: The longest time for which one thread may hold the GIL while a peer's thread waits, in seconds.
+_SWITCH_INTERVAL_S = 0.001
+
+_T = TypeVar("_T")
+
+
+class WeakHooks:
+    """Functions to call on objects, without keeping those objects alive."""
+
+    def __init__(self) -> None:
+        self._owners: weakref.WeakValueDictionary[tuple[int, Callable[[Any], object]], Any]
+        self._owners = weakref.WeakValueDictionary()
+
+    def add(self, owner: _T, function: Callable[[_T], object]) -> None:
+        """Make `run` call ``function(owner)``. The function must not refer to the owner, as a bound method does."""
+        self._owners[id(owner), function] = owner
+
+    def run(self) -> None:
+        """Call the functions whose owners still exist."""
+        # Unlike `items`, this makes an atomic copy, so other threads may add hooks meanwhile.
+        for reference in self._owners.valuerefs():
+            if (owner := reference()) is not None:
+                _, function = reference.key
+                function(owner)
+
+
+# --- forks ------------------------------------------------------------------------------------------------------------
+
+
+def call_after_fork(function: Callable[[], None]) -> None:
+    """Register a function to run in the child process after each fork."""
+    if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+        os.register_at_fork(after_in_child=function)
+
+
+def call_around_fork(before: Callable[[], None], after: Callable[[], None]) -> None:
+    """Register functions to run in the parent process before and after each fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=before, after_in_parent=after)
+
+
+#: Runs in the child process after each fork.
+AFTER_FORK: Final = WeakHooks()
+call_after_fork(AFTER_FORK.run)
+
+
+def check_process(process_id: int, what: str) -> None:
+    """Reject the use of a client or peer in a forked child, which inherits its locks but not its threads.
+
+    Raises:
+        ClosedError: The current process is not ``process_id``.
+    """
+    if os.getpid() != process_id:
+        raise ClosedError(
+            f"the {what} was started in process {process_id}, and does not survive a fork; start one in each worker "
+            "instead (with gunicorn, remove --preload, or start it in the post_fork hook)"
+        )
+
+
+def is_multiprocessing_child() -> bool:
+    """Return whether `multiprocessing` has started this process, without importing that module."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    parent_process = getattr(multiprocessing, "parent_process", None)
+    return parent_process is not None and parent_process() is not None
+
+
+# --- exit -------------------------------------------------------------------------------------------------------------
+
+
+_exit_hooks: Final[list[Callable[[], object]]] = []
+
+
+def call_at_exit(function: Callable[[], object]) -> None:
+    """Register a function with `atexit`, and for `watch_worker_exit`. The latest one runs first."""
+    atexit.register(function)
+    _exit_hooks.append(function)
+
+
+@functools.cache
+def watch_worker_exit(_process_id: int) -> None:
+    """Once per process, extend `call_at_exit` to a forked worker of `multiprocessing`, which skips `atexit`."""
+    if is_multiprocessing_child():
+        for function in _exit_hooks:
+            sys.modules["multiprocessing"].util.Finalize(None, function, exitpriority=0)
+
+
+def check_interpreter() -> None:
+    """Raise ClosedError in the last phase of the interpreter's exit, in which daemon threads no longer run."""
+    if sys.is_finalizing():
+        raise ClosedError("the interpreter is shutting down; make this call earlier, such as in an atexit hook")
+
+
+# --- signals ----------------------------------------------------------------------------------------------------------
+
+
+def join(thread: threading.Thread) -> bool:
+    """Wait for a thread that was told to stop, unless that could take forever.
+
+    If the caller is a signal handler, the interrupted code may hold a lock that the thread needs in order to stop. So a
+    signal handler waits only for a limited time, and the thread stops after the handler has returned.
+
+    Returns:
+        False if that time has run out.
+    """
+    if sys.is_finalizing() or not thread.is_alive():
+        return True
+    thread.join(HANDLER_WAIT_S)
+    if thread.is_alive() and in_signal_handler():
+        return False
+    thread.join()
+    return True
+
+
+def wait_in_steps(wait: Callable[[float], bool], timeout: float | None = None) -> bool:
+    """Call a blocking ``wait`` with timeouts of at most `SIGNAL_CHECK_INTERVAL_S`. Return whether it has succeeded."""
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    while (remaining := deadline - time.monotonic()) > SIGNAL_CHECK_INTERVAL_S:
+        if wait(SIGNAL_CHECK_INTERVAL_S):
+            return True
+    return wait(max(remaining, 0))
+
+
+def in_signal_handler() -> bool:
+    """Return whether the caller runs inside a signal handler.
+
+    Python has no API for this. But a signal handler receives the frame that it has interrupted as an argument, and that
+    frame is also the handler's parent on the stack. So this looks for a function that was passed its own parent frame.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_back is not None:
+        parent = frame.f_back
+        if any(argument is parent for argument in _arguments_of(frame)):
+            return True
+        frame = parent
+    return False
+
+
+def _arguments_of(frame: FrameType) -> list[object]:
+    """Return the values of a running function's named parameters and of its ``*args``."""
+    names, varargs_name, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if varargs_name is not None:
+        varargs = values.get(varargs_name)
+        if isinstance(varargs, tuple):  # The function may have reassigned the name.
+            arguments += varargs
+    return arguments
+
+
+# --- threads ----------------------------------------------------------------------------------------------------------
+
+
+def lower_switch_interval() -> None:
+    """Shorten the GIL's switch interval, so that busy application threads do not delay heartbeats and replies."""
+    if sys.getswitchinterval() > _SWITCH_INTERVAL_S:
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
+
+
+def check_native_threads() -> None:
+    """Raise ConfigurationError under gevent or eventlet, where one ZeroMQ poll would block all green threads."""
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise ConfigurationError(
+        f"zmqraft needs native threads, but {library} has monkey-patched the threading module; use threads "
+        "(gunicorn -k gthread, celery --pool threads), processes or asyncio instead"
+    )
+
+
+def running_loop() -> object:
+    """Return the event loop that runs in this thread, or None. This avoids the slow import of asyncio."""
+    try:
+        return sys.modules["asyncio"].get_running_loop()
+    except (KeyError, AttributeError, RuntimeError):
+        # asyncio is not imported, is still being imported, or has no running loop.
+        return None
+
+
+# --- the garbage collector --------------------------------------------------------------------------------------------
+
+
+#: The collector has one switch for the whole process, but several threads may need a pause at once. So each pause has
+#: an owner, and the last owner to finish enables the collector again.
+_owner_ids: set[int] = set()
+#: Protects `_owner_ids` and the collector's switch.
+_collector_lock = threading.Lock()
+
+
+def pause_collector(owner: object) -> None:
+    """Disable the garbage collector until `resume_collector` is called with the same ``owner``."""
+    with _collector_lock:
+        # If the application itself has disabled the collector, do not register, so that it stays disabled.
+        if _owner_ids or gc.isenabled():
+            _owner_ids.add(id(owner))
+            gc.disable()
+
+
+def resume_collector(owner: object) -> None:
+    """Enable the garbage collector again, unless another owner has paused it too. Idempotent."""
+    with _collector_lock:
+        if _owner_ids == {id(owner)}:
+            gc.enable()
+        _owner_ids.discard(id(owner))
+
+
+@contextlib.contextmanager
+def paused_collector() -> Iterator[None]:
+    """Pause the garbage collector during a block, as any code must that reads the frames of another thread.
+
+    In Python 3.11, reading `f_back` or `cr_frame` can start a collection, during which that thread may free the frame.
+    """
+    owner = object()
+    try:
+        pause_collector(owner)
+        yield
+    finally:
+        resume_collector(owner)
+
+
+def stack_of(thread: threading.Thread) -> list[FrameType]:
+    """Return the frames of a thread that may be running, from the outermost one."""
+    with paused_collector():
+        innermost = sys._current_frames().get(thread.ident or 0)
+        if innermost is None:
+            return []
+        return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
+
+
+def _end_pauses() -> None:
+    """End all pauses in a child process, which lacks the threads that would end them."""
+    global _collector_lock
+    _collector_lock = threading.Lock()
+    if _owner_ids:
+        _owner_ids.clear()
+        gc.enable()
+
+
+call_after_fork(_end_pauses)
