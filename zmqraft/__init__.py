@@ -1,11 +1,12 @@
-"""Replicated Python objects, kept consistent across machines by the Raft consensus protocol.
+"""A replicated log and replicated Python objects, kept consistent across machines by the Raft consensus protocol.
 
 Subclass `Replicated`, decorate the methods that modify it with `command`, and pass an instance to a `Peer`::
 
     with Peer(me, PEERS, counter, data_dir="data", secret="demo") as peer:
         peer.apply(counter.add, 5)
 
-For your own entry format, subclass `StateMachineBase`, and pass an instance to a `ZmqRaft`.
+For your own entry format, subclass `StateMachineBase`, and pass an instance to a `ZmqRaft`. To use the log directly,
+append entries with a `ZmqRaftProducer`, and read them with a `ZmqRaftSubscriber`.
 
 `zmqraft.asyncio` provides the same classes for asyncio. The lower-level APIs are in `zmqraft.server`, `zmqraft.client`,
 `zmqraft.api` and `zmqraft.protocol`. `zmqraft.errors` defines all exceptions.
@@ -158,3 +159,8 @@ def __getattr__(name: str) -> Any:
     if name in __all__:
         return getattr(importlib.import_module(_MODULES.get(name, "zmqraft.replicated")), name)
     raise AttributeError(f"module 'zmqraft' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    """Include the lazy exports, for tab completion and ``help()``."""
+    return sorted({*globals(), *__all__})

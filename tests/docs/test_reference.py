@@ -53,6 +53,11 @@ def test_reference_agrees_with_all(module: str) -> None:
         assert {name for name in DOCUMENTED if name.rpartition(".")[0] == module} <= exported
 
 
+@pytest.mark.parametrize("module", ["zmqraft", "zmqraft.server"])
+def test_dir_lists_lazy_exports(module: str) -> None:
+    assert set(exports(module)) <= set(dir(pkgutil.resolve_name(module)))
+
+
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_guides_and_examples_use_only_public_names(path: Path) -> None:
     """The guides include docs/from-zmq-raft.md, which has the counterpart of each of zmq-raft's names."""

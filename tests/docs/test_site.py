@@ -42,9 +42,13 @@ def check_reference(site: Path) -> None:
     refresh = html.partition('id="zmqraft.Peer.refresh"')[2].partition('id="zmqraft.')[0]
     assert 'href="exceptions.html#zmqraft.errors.RequestTimeoutError"' in refresh
     assert 'href="../../_modules/zmqraft/replicated/peer.html' in refresh
+    for module in ("client", "asyncio"):
+        forms = html.partition(f'id="zmqraft.{module}.ZmqRaftClient.request_update"')[2].partition("Append an")[0]
+        assert re.findall(r"request_update\(\s*(\w+)", visible_text(forms)) == ["data", "request_id"]
     defaults = set(re.findall(r'"default_value"><span class="pre">([^<]+)', html))
     assert {default for default in defaults if default.isupper()} == {"OS_FILE_SYSTEM"}
     assert set(re.findall(r"\b_[A-Za-z]\w*", visible_text(html))) == set()
+    assert re.findall(r".* -- .*", visible_text(html)) == []
     assert 'href="tcp:' not in html
     assert (site / "index.html").exists()
     assert "docs/reference.html" in (site / "llms.txt").read_text(encoding="utf-8")

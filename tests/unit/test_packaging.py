@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import email
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -48,3 +49,12 @@ def test_checkouts_keep_no_credentials() -> None:
             checkouts += [(path.name, name, step.get("with", {}).get("persist-credentials")) for step in steps]
     assert checkouts
     assert [(workflow, job) for workflow, job, persists in checkouts if persists is not False] == []
+
+
+def test_hosted_tests_cover_each_claimed_python() -> None:
+    claimed = set(re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text(encoding="utf-8")))
+    jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text(encoding="utf-8"))["jobs"]
+    tested = {platform["python"] for platform in jobs["platforms"]["strategy"]["matrix"]["include"]}
+    tested.update(re.findall(r"^python:(3\.\d+)", jobs["all"]["container"]["image"]))
+    assert claimed
+    assert claimed <= tested

@@ -114,11 +114,11 @@ def init(
     notice(
         f"created {config} and {keys}.\n"
         f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / first}.\n"
-        # The example has --object, because `run` would otherwise create a plain log. An application's peer would then
-        # refuse to start on that log.
+        # The plain log comes last, because a peer with objects refuses to start on one that was created by mistake.
         f"Start each peer with its ID. In an application: Peer.from_config({str(config)!r}, objects, id={first!r})\n"
         f"Or standalone: zmqraft run -c {config} --object MODULE:CLASS {first}\n"
-        "For a state machine, use ZmqRaft.from_config or --state-machine."
+        "For a state machine, use ZmqRaft.from_config or --state-machine.\n"
+        f"For a plain log: zmqraft run -c {config} {first}"
     )
 
 

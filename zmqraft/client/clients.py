@@ -755,7 +755,8 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
     - ``fresh()``: The subscriber has received every entry that the cluster has applied.
     - ``stale(index)``: Entries are or may be missing. ``index`` is the highest index known to be applied. It is
       also emitted if a new subscriber is not fresh within ``5 * broadcast_timeout`` seconds.
-    - ``pulse(index, term, entries)``: The leader has published the entries up to ``index``, or a heartbeat.
+    - ``pulse(index, term, entries)``: The leader has published the entries up to ``index``, or a heartbeat. This event
+      pauses while the subscriber is far behind, because it leaves the broadcast until it has caught up.
     - ``timeout()``: Nothing was published for ``broadcast_timeout`` seconds, so the subscriber searches for the leader
       again.
 

@@ -89,6 +89,11 @@ def test_init_writes_pub_and_www(tmp_path: Path) -> None:
     assert settings.webmonitor.enable
 
 
+def test_init_says_how_to_start_a_plain_log(tmp_path: Path) -> None:
+    result = run_command("init", tmp_path, "web1=10.0.0.1")
+    assert f"For a plain log: zmqraft run -c {tmp_path}/cluster.yaml web1\n" in result.stderr.decode()
+
+
 def test_only_client_keys_are_authorized(tmp_path: Path) -> None:
     """Peer keys are in the cluster configuration instead."""
     keys = tmp_path / "keys"
