@@ -15,7 +15,6 @@ from bench.harness.processes import SIGNALS, BenchError, kill_all
 from bench.scenarios.aging import aging
 from bench.scenarios.calls import calls
 from bench.scenarios.check import check
-from bench.scenarios.clients import clients
 from bench.scenarios.compare import compare
 from bench.scenarios.floods import floods
 from bench.scenarios.goals import goals
@@ -25,9 +24,10 @@ from bench.scenarios.monitoring import monitoring
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory, result_memory
-from bench.scenarios.retention import long_log, retention
+from bench.scenarios.retention import long_log
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
+from bench.scenarios.streaming import streaming
 from bench.scenarios.subscribers import subscribers
 from bench.scenarios.sustained import sustained
 from bench.scenarios.sweep import sweep
@@ -43,7 +43,6 @@ cli = click.Group(
         calls,
         catch_up,
         check,
-        clients,
         compare,
         floods,
         goals,
@@ -57,9 +56,9 @@ cli = click.Group(
         pipelining,
         profile,
         result_memory,
-        retention,
         scale,
         snapshot_latency,
+        streaming,
         subscribers,
         sustained,
         sweep,

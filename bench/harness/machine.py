@@ -11,23 +11,25 @@ from pathlib import Path
 import zmq
 
 import zmqraft
+from bench.harness.report import MACHINE_PREFIX, progress
 from zmqraft._accel import EXTENSIONS
 
 BUILD = "compiled" if EXTENSIONS else "pure Python"
 
 
 def describe(directory: Path, rounds: int) -> str:
-    """Return a Markdown paragraph about the test environment. Call it before the benchmark raises the load average."""
+    """Return a line about the machine, and one about the runs. Call it first, because it reports the load average."""
     model = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     cpu = model[1].strip() if model else platform.machine()
     load, _, _ = os.getloadavg()
-    runs = f"are the medians of {rounds} benchmark runs" if rounds > 1 else "are from a single benchmark run"
+    progress(f"load average before the benchmark: {load:.2f}")
+    runs = f"Medians of {rounds} runs." if rounds > 1 else "From a single run."
     return (
-        f"These figures {runs} on {len(os.sched_getaffinity(0))} cores ({cpu}), "
-        f"Linux {platform.release()}, {file_system(directory)},\n"
+        f"{MACHINE_PREFIX}{len(os.sched_getaffinity(0))} cores ({cpu}), "
+        f"Linux {platform.release()}, {file_system(directory)}, "
         f"{describe_python()}, libzmq {zmq.zmq_version()} "
         f"and zmqraft {zmqraft.__version__} ({BUILD} build).\n"
-        f"Other work on a machine slows a benchmark; the load average just before this one was {load:.2f}."
+        f"{runs}"
     )
 
 

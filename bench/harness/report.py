@@ -12,6 +12,9 @@ from bench import CHECKOUT
 from bench.harness.processes import BenchError
 
 DOCS = CHECKOUT / "docs"
+#: Begins the line that describes the machine.
+MACHINE_PREFIX = "Measured on "
+_MACHINE_LINE = re.compile(rf"^{MACHINE_PREFIX}.*\n", re.MULTILINE)
 
 
 def progress(line: str) -> None:
@@ -46,10 +49,21 @@ def markdown_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def replace_table(page: Path, new: str) -> None:
-    """Replace a table and the paragraph after it. The table is identified by its first two column names."""
+    """Replace a table, and the paragraph after it if ``new`` has one. Its first two column names identify the table.
+
+    A page describes the machine once, so that line of ``new`` replaces the page's own.
+    """
+    text = page.read_text()
+    if machine := _MACHINE_LINE.search(new):
+        line = machine[0]
+        if line not in text:
+            progress(f"warning: {page.name} described another machine; measure its other tables again, too")
+        text = _MACHINE_LINE.sub(lambda _: line, text)
+        new = new.replace(line, "")
     first, second = (name.strip() for name in new.split("|")[1:3])
-    old = rf"^\| {first} +\| +{second} +\|.*?\n\n.*?(?=\n\n)"
-    text, count = re.subn(old, lambda _: new, page.read_text(), flags=re.DOTALL | re.MULTILINE)
+    caption = r"\n\n.*?" if "\n\n" in new else ""
+    old = rf"^\| {first} +\| +{second} +\|.*?{caption}(?=\n\n)"
+    text, count = re.subn(old, lambda _: new, text, flags=re.DOTALL | re.MULTILINE)
     if count != 1:
         raise BenchError(f"{page}: expected 1 table that starts with columns {first!r} and {second!r}, found {count}")
     page.write_text(text)

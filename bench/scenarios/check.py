@@ -40,8 +40,10 @@ from bench.scenarios.calls import (
     delayed_follower_writes,
 )
 from bench.scenarios.operations import measure_speedups
+from bench.scenarios.streaming import SMALL_SIZE, make_entry, read_backlog
 from bench.systems.baseline import Baseline
-from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer, ZmqRaft
+from bench.systems.streams import PlainLog
+from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer
 from support.builds import BUILDS, COMPILED, build_name
 
 STORED: Final = CHECKOUT / "bench/ratios.json"
@@ -59,6 +61,8 @@ CALLS: Final = {
     "put through Client": (KeyValueServer, "put"),
     "query through Client": (KeyValueServer, "get"),
 }
+STREAMING: Final = ("producing", "reading a backlog")
+_ENTRY_COUNT: Final = 30_000
 _IN_FLIGHT: Final = 1000
 _CALL_COUNT: Final = 5000
 #: A call is compared with this many task switches of asyncio, which scale with the interpreter as the call does.
@@ -73,10 +77,10 @@ def check(directory: Path, refresh: str | None) -> None:
     """Fail on a performance regression.
 
     Measures the CPU time of each pure-Python fallback relative to its compiled module, of the baseline relative to
-    zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store. Each ratio must reach 60%
-    of its value in bench/ratios.json, in one of four attempts. Also limits the Python calls per operation,
-    which `python -m bench calls` lists, the commands per job, the applier's batches per put, and the delayed commit
-    notices of a follower that writes.
+    zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store, to producing, and to
+    reading a backlog. Each ratio must reach 60% of its value in bench/ratios.json, in one of four attempts. Also limits
+    the Python calls per operation, which `python -m bench calls` lists, the commands per job, the applier's batches per
+    put, and the delayed commit notices of a follower that writes.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -86,7 +90,7 @@ def check(directory: Path, refresh: str | None) -> None:
         os.nice(-15)
     problems = check_counts(directory)
     with contextlib.ExitStack() as stack:
-        systems = [Baseline(), ZmqRaft(**SLOW_ELECTIONS), EmbeddedKeyValue(), KeyValueServer(**SLOW_ELECTIONS)]
+        systems = [Baseline(), PlainLog(**SLOW_ELECTIONS), EmbeddedKeyValue(), KeyValueServer(**SLOW_ELECTIONS)]
         rounds = _rounds({type(each): stack.enter_context(each.running(directory)) for each in systems}, directory)
         measured = _medians(rounds, 3 * ROUNDS) if refresh else best_medians(rounds, [*profiles.values()])
     rows = [
@@ -150,7 +154,7 @@ def regressions(ratios: Ratios, profiles: Sequence[Ratios]) -> list[str]:
 
 
 def _rounds(clusters: Mapping[type[BenchmarkCluster], Any], directory: Path) -> Iterator[dict[str, float]]:
-    baseline, zmqraft = clusters[Baseline], clusters[ZmqRaft]
+    baseline, zmqraft = clusters[Baseline], clusters[PlainLog]
     while True:
         # Use a new process for each round, because the results depend on its memory layout.
         with Worker(directory / "speedups.out", measure_speedups) as worker:
@@ -162,7 +166,30 @@ def _rounds(clusters: Mapping[type[BenchmarkCluster], Any], directory: Path) -> 
             ratios[name] = asyncio.run(_task_switches_s()) / cpu_time_per_call_s(
                 clusters[system], operation, _CALL_COUNT
             )
-        yield ratios
+        yield ratios | _streaming_ratios(zmqraft)
+
+
+def _streaming_ratios(log: PlainLog) -> dict[str, float]:
+    """Compare the task switches with the CPU time that the client and all servers spend on an entry."""
+
+    async def produce() -> None:
+        async with log.sender(leader, SMALL_SIZE) as send:
+            for number in range(_ENTRY_COUNT):
+                await send(make_entry(number, SMALL_SIZE))
+
+    async def read() -> None:
+        await read_backlog(log.subscribe, leader, position, _ENTRY_COUNT, SMALL_SIZE)
+
+    leader = log.leader()
+    position = log.position()
+    reference_s = asyncio.run(_task_switches_s())
+    ratios = {}
+    for name, workload in zip(STREAMING, (produce, read), strict=True):
+        before_s = time.process_time() + cpu_time(*log.servers)
+        asyncio.run(workload())
+        spent_s = time.process_time() + cpu_time(*log.servers) - before_s
+        ratios[name] = reference_s / (spent_s / _ENTRY_COUNT)
+    return ratios
 
 
 def _cpu_time_of(cluster: ZmqCluster, in_flight: int, count: int) -> float:

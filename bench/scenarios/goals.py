@@ -260,8 +260,6 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
 
     By default, all rows are measured. Systems that are not installed are skipped; see docs/performance.md.
     """
-    if docs and rows:
-        raise click.UsageError("--docs replaces the whole table, so it cannot be combined with rows")
     environment = machine.describe(directory, rounds)
     lines: list[list[str]] = []
     others: set[str] = set()

@@ -136,6 +136,7 @@ class Nats(ThirdParty):
     name = "NATS JetStream"
     package, module = "nats-py", "nats"
     executable = "nats-server"
+    stream = "KV_bench"
 
     def create_servers(self) -> list[Process]:
         route_ports = free_ports(self.size)
@@ -148,17 +149,20 @@ class Nats(ThirdParty):
             )
         return [self.server(index, "-c", f"{index}.conf") for index in range(self.size)]
 
+    async def create_stream(self, jetstream: Any) -> None:
+        await jetstream.create_key_value(bucket="bench", replicas=self.size)
+
     def find_leader(self) -> int | None:
-        """Create the bucket if necessary, because each bucket has its own leader."""
+        """Create the stream if necessary, because each stream has its own leader."""
         from nats.errors import Error
         from nats.js.errors import NotFoundError
 
         async def find() -> int | None:
             async with self._jetstream(0, allow_reconnect=False) as jetstream:
                 try:
-                    info = await jetstream.stream_info("KV_bench")
+                    info = await jetstream.stream_info(self.stream)
                 except NotFoundError:
-                    await jetstream.create_key_value(bucket="bench", replicas=self.size)
+                    await self.create_stream(jetstream)
                     return None
                 return int(info.cluster.leader) if info.cluster and info.cluster.leader else None
 

@@ -14,7 +14,7 @@ import pytest
 from bench.__main__ import main
 from bench.harness.processes import python_environment
 from bench.harness.toolchain import missing_tools
-from bench.scenarios import compare, goals, scale
+from bench.scenarios import compare, goals, scale, streaming
 from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
@@ -60,9 +60,12 @@ def test_sweep(bench: Bench) -> None:
     assert re.search(r"^\| in flight \| +baseline \| +zmqraft.*\n.*\n\| 4 [ |\d,]+\([\d.]+\) \|$", output, re.M)
 
 
-def test_retention(bench: Bench) -> None:
-    _, output, errors = bench("retention --mib 1")
-    assert "state on disk" in output, errors
+def test_streaming(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
+    monkeypatch.setattr(streaming, "_PACED_LOADS", {"2 subscribers": (2, 50)})
+    status, output, errors = bench("streaming --rounds 1 --seconds 0.1")
+    assert status == 0, errors
+    assert re.findall(r"\d(/s| ms) \|", output) == ["/s"] * 4 + [" ms"] * 2
 
 
 def test_long_log(bench: Bench) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from bench.scenarios import check
-from bench.scenarios.check import ATTEMPTS, CALLS, ROUNDS, STORED, UPDATES, best_medians, regressions
+from bench.scenarios.check import ATTEMPTS, CALLS, ROUNDS, STORED, STREAMING, UPDATES, best_medians, regressions
 from bench.scenarios.operations import Operations
 from support.builds import PURE
 
@@ -42,7 +42,7 @@ def test_every_ratio_is_stored() -> None:
     """A ratio without a stored value would never fail the check."""
     fractions = [f"fraction of baseline, {in_flight} in flight" for in_flight in UPDATES]
     for profile in json.loads(STORED.read_text()).values():
-        assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS]
+        assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS, *STREAMING]
 
 
 def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -42,11 +42,13 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         ("comparison", "system | latency"),
         ("performance", "benchmark | zmqraft"),
         ("performance", "in flight | baseline"),
-        ("performance", "client | operations/s"),
+        ("performance", "streaming | zmqraft"),
+        ("performance", "calls in flight | events per entry"),
+        ("sizing", "step | elapsed time"),
         ("sizing", "item | bytes"),
         ("sizing", "peak MiB with rows | snapshot"),
         ("sizing", "setup | writes"),
-        ("sizing", "1,000,000 keys, 180 s | zmqraft"),
+        ("sizing", "1,000,000 keys, 60 s | zmqraft"),
     ],
 )
 def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None:
@@ -58,3 +60,17 @@ def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None
     assert found
     assert before.startswith(head)
     assert before.endswith(tail)
+
+
+def test_describes_the_machine_once(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("Measured on a Xeon.\n\n| a | b |\n| 1 | 2 |\n\nOne run.\n\nText.\n")
+    replace_table(page, "| a | b |\n| 3 | 4 |\n\nMeasured on an EPYC.\nTwo runs.")
+    assert page.read_text() == "Measured on an EPYC.\n\n| a | b |\n| 3 | 4 |\n\nTwo runs.\n\nText.\n"
+
+
+def test_table_without_a_caption_keeps_the_next_paragraph(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("| a | b |\n| 1 | 2 |\n\nText.\n\n")
+    replace_table(page, "| a | b |\n| 3 | 4 |")
+    assert page.read_text() == "| a | b |\n| 3 | 4 |\n\nText.\n\n"
