@@ -19,7 +19,15 @@ from zmqraft.server import DataSettings, PeerAddress, Settings
 SECRET = b"sekret"
 #: These run from their start until they are closed or the process exits, even if nothing refers to them.
 PEERS = ["Peer", "Observer", "ZmqRaft"]
-CLIENTS = ["Client", "ZmqRaftClient", "ZmqRaftPeerClient", "ZmqRaftSubscriber", "ZmqRaftPeerSub", "ZmqProtocolSocket"]
+CLIENTS = [
+    "Client",
+    "ZmqRaftClient",
+    "ZmqRaftPeerClient",
+    "ZmqRaftSubscriber",
+    "ZmqRaftPeerSub",
+    "ZmqProtocolSocket",
+    "ZmqRaftProducer",
+]
 BLOCKING = PEERS + CLIENTS
 ASYNCIO = [f"asyncio.{name}" for name in BLOCKING]
 
@@ -82,7 +90,16 @@ class Guest:
                 return self.subject.apply(KeyValue.put, "key", 1)
             case "ZmqProtocolSocket":
                 return self.subject.request(Protocols.REQUEST_CONFIG)
-        return self.subject.request_update(None, b"data")
+            case "ZmqRaftProducer" if self.loop is not None:
+                return self._produce()
+            case "ZmqRaftProducer":
+                self.subject.send(b"data")
+                return self.subject.flush()
+        return self.subject.request_update(b"data")
+
+    async def _produce(self) -> None:
+        await self.subject.send(b"data")
+        await self.subject.flush()
 
     def run(self, started: Any) -> Any:
         """Return the outcome of a call. An asyncio call runs in the first event loop."""

@@ -404,6 +404,11 @@ class ProducerBase(ClusterConstructors, ABC):
     async def _close(self, timeout: float | None, error: BaseException | None = None) -> None:
         """Close the producer. ``error`` is the exception that has ended its ``with`` block, if any."""
         check_process(self._process_id, "producer")
+        if sys.is_finalizing():  # The I/O thread no longer runs.
+            self._check_failure()
+            if self._pipeline.pending_count:
+                check_interpreter()
+            return
         seconds = 0.0 if timeout == 0 else self._seconds(timeout)
         try:
             self._pipeline.seal()

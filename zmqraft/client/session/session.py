@@ -834,7 +834,8 @@ class ClientSession:
 
     # --- outages ----------------------------------------------------------------------------------------------------
 
-    def _on_search_failure(self, now: float) -> None:
+    def on_search_failure(self, now: float) -> None:
+        """Record that a probe or a whole pass has found no leader."""
         self.search_problem = self.problem or self._peers.explain() or "no peer responds"
         self._count_outage(now, self.search_problem)
 
@@ -909,7 +910,7 @@ class ClientSession:
         url = self._peers.next(leader_id)
         self._connect(url)
         if url is None:
-            self._on_search_failure(now)
+            self.on_search_failure(now)
             self._phase = _LinkPhase.PAUSED
             self._phase_deadline = now + self._grace_delay_s
             if self.is_producer and self.is_cluster_gone:
@@ -942,7 +943,7 @@ class ClientSession:
             self._probe_next(now)
         elif self.url is not None:
             self._peers.on_failure(self.url, self.diagnose(), is_timeout=is_timeout)
-            self._on_search_failure(now)
+            self.on_search_failure(now)
             self._probe_next(now)
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:

@@ -368,10 +368,10 @@ class CallSession(ClientSession):
     def _is_local_leader(self) -> bool:
         return self.routing is not None and self.routing.submit is not None
 
-    def _on_search_failure(self, now: float) -> None:
+    def on_search_failure(self, now: float) -> None:
         # A search that began before this member was elected cannot succeed, since a member never connects to itself.
         if not self._is_local_leader:
-            super()._on_search_failure(now)
+            super().on_search_failure(now)
 
     def on_applied(self) -> None:
         """Complete the calls whose effects the local replica has now applied."""
