@@ -281,12 +281,13 @@ def test_timeout_errors_describe_connection_state(
         for url, text in {
             hanging_up: "closed the connection during the handshake",
             dead: "refuses connections",
-            silent: "does not respond to requests",
+            silent: "does not respond to requests (the secret may be wrong)",
             "unknown.test": "does not resolve (no record)",
         }.items():
             with client_type(url) as client:
                 wait_for(lambda text=text: text in problem(client), text)
-    assert not [message for message in caplog.messages if "key" in message or "secret" in message]
+    assert not [message for message in caplog.messages if "key" in message]
+    assert all(silent in message for message in caplog.messages if "secret" in message)
 
 
 def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> None:
