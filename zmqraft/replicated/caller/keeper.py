@@ -170,7 +170,10 @@ class LeaseKeeper:
         has_outcome = await self._wait(lambda: self._is_acquired or self._error is not None, deadline)
         if not has_outcome:
             if self._is_queued:
-                raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
+                message = f"{self._subject} is still held by someone else after {self.terms.timeout:g} s"
+                if outage := self._session.search_problem:
+                    message += f", and cannot be handed over while the cluster is unavailable ({outage})"
+                raise LockTimeoutError(message)
             problem = self._session.search_problem or getattr(self._last_failure, "problem", None)
             cause = problem or self._last_failure or "no response from a leader"
             error = RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")

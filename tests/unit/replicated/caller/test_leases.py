@@ -412,6 +412,17 @@ def test_impatient_caller_gets_lock_of_dead_holder(cluster: LeaseCluster, timeou
     cluster.run_until(lambda: late.is_held, 0.5)
 
 
+def test_timeout_in_the_queue_names_an_outage(cluster: LeaseCluster) -> None:
+    cluster.holder()
+    waiter = cluster.lock(1)
+    cluster.run(0.5)
+    cluster.has_leader = False
+    waiter.session.search_problem = "the cluster has no leader"
+    cluster.run_until(lambda: waiter.error)
+    assert isinstance(waiter.error, LockTimeoutError)
+    assert "the cluster has no leader" in str(waiter.error)
+
+
 @pytest.mark.parametrize("timeout", [0, 1, 30])
 def test_timeout_without_leader_is_request_timeout(cluster: LeaseCluster, timeout: float) -> None:
     cluster.has_leader = False
