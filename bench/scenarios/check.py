@@ -1,6 +1,6 @@
 """The performance regression check.
 
-It compares only counts of calls and ratios of CPU times, because they barely depend on the speed or the load of the
+It compares counts of calls and ratios of CPU times, because they barely depend on the speed or the load of the
 machine. Each round measures both sides of a ratio back to back.
 
 The ratios do depend on how CPython was built. Without profile-guided optimization, as in pyenv's default build, the
@@ -186,8 +186,12 @@ def _streaming_ratios(log: PlainLog) -> dict[str, float]:
     ratios = {}
     for name, workload in zip(STREAMING, (produce, read), strict=True):
         before_s = time.process_time() + cpu_time(*log.servers)
+        started_at = time.monotonic()
         asyncio.run(workload())
-        spent_s = time.process_time() + cpu_time(*log.servers) - before_s
+        elapsed_s = time.monotonic() - started_at
+        cpu_s = time.process_time() + cpu_time(*log.servers) - before_s
+        # Streaming keeps more than one core busy. So the elapsed time counts only if it waits, which uses no CPU time.
+        spent_s = max(cpu_s, elapsed_s)
         ratios[name] = reference_s / (spent_s / _ENTRY_COUNT)
     return ratios
 
