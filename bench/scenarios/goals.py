@@ -248,6 +248,8 @@ def _goals() -> list[Goal]:
 
 GOALS = _goals()
 ROWS = [*dict.fromkeys(goal.row for goal in GOALS)]
+#: The rows of docs/performance.md. The others guide development, or repeat another table.
+_PUBLISHED_ROWS = [row for row in ROWS if row not in ("log", "failover", "flap", "cpu", "sequential")]
 
 
 @scenario
@@ -260,6 +262,10 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
 
     By default, all rows are measured. Systems that are not installed are skipped; see docs/performance.md.
     """
+    if docs:
+        if rows:
+            raise click.UsageError("--docs replaces the whole table, so it cannot be combined with rows")
+        rows = _PUBLISHED_ROWS
     environment = machine.describe(directory, rounds)
     lines: list[list[str]] = []
     others: set[str] = set()

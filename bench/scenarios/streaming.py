@@ -31,6 +31,7 @@ _README_ROWS = (
     "reading a backlog, 128 bytes",
     "producing, 64 KiB",
     "latency to 1 subscriber, median",
+    "latency to 100 subscribers, median",
 )
 
 Stream = PlainLog | JetStream
@@ -157,7 +158,7 @@ def _table(results: Mapping[str, Sequence[Sample]], rows: Iterable[str]) -> str:
 
 
 @scenario
-@rounds_option(default=3)
+@rounds_option(default=7)
 @seconds_option(default=1.5)
 @docs_option
 def streaming(directory: Path, rounds: int, seconds: float, docs: bool) -> None:

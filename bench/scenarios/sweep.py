@@ -20,7 +20,7 @@ from bench.harness.processes import BenchError
 from bench.harness.report import DOCS, markdown_table, progress, replace_table, spread
 from bench.systems.baseline import Baseline
 from bench.systems.node import NodeZmqRaft
-from bench.systems.zmqraft import EncryptedZmqRaft, ZmqRaft
+from bench.systems.zmqraft import SLOW_ELECTIONS, EncryptedZmqRaft, ZmqRaft
 
 LOADS = (Load(1), Load(16), Load(64), Load(256), Load(1024), Load(64, 4096))
 
@@ -47,7 +47,8 @@ def sweep(
     """Measure throughput and latency by concurrency."""
     systems: list[ZmqCluster] = [Baseline(), ZmqRaft()]
     systems += [EncryptedZmqRaft()] if encrypted else []
-    systems += [NodeZmqRaft(zmq_raft)] if zmq_raft else []
+    # With its default timeouts, zmq-raft rejects updates under the highest load.
+    systems += [NodeZmqRaft(zmq_raft, **SLOW_ELECTIONS)] if zmq_raft else []
     if missing := systems[-1].missing_dependency():
         raise BenchError(f"{systems[-1].name} {missing}")
     environment = machine.describe(directory, rounds)

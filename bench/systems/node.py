@@ -25,8 +25,8 @@ class NodeZmqRaft(ZmqRaft):
 
     name = "zmq-raft (Node)"
 
-    def __init__(self, prefix: Path | None) -> None:
-        super().__init__()
+    def __init__(self, prefix: Path | None, **settings: object) -> None:
+        super().__init__(**settings)
         self.command = () if prefix is None else (prefix.resolve() / _EXECUTABLE,)
 
     def missing_dependency(self) -> str | None:

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import uuid
+import json
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
+from enum import IntEnum
 from functools import partial
 from typing import Any
 
+from bench.harness.processes import BenchError
 from bench.systems.third_party import Nats
 from bench.systems.zmqraft import ZmqRaft
 from zmqraft.asyncio import ZmqRaftProducer, ZmqRaftSubscriber
+from zmqraft.client import ClientOptions
 
 TIMEOUT_S = 120.0
-#: The default of nats-py for unacknowledged messages.
-_PENDING_COUNT_MAX = 4000
+#: JetStream may have as many messages in flight as our producer has by default.
+_PENDING_COUNT_MAX = ClientOptions().in_flight_max
 #: JetStream drops messages if too many bytes are waiting for a stream or a client.
 _PENDING_SIZE_MAX = 16 << 20
-#: This makes a batch of small entries as large as the server allows: 1,000 messages.
+#: The messages in flight get this many acknowledgments, so that the client and the servers work in parallel.
 _PENDING_BATCHES_MAX = 4
 
 #: Sends an entry without waiting for its commit.
@@ -30,6 +33,14 @@ Sender = Callable[[int, int], contextlib.AbstractAsyncContextManager[Send]]
 Receive = Callable[[bytes], bool]
 #: Takes the index of the leader and a position, and passes on the entries after that position.
 Read = Callable[[int, int, Receive], Awaitable[None]]
+
+
+class _Ingest(IntEnum):
+    """The operations of JetStream's fast ingest."""
+
+    START = 0
+    APPEND = 1
+    END = 3
 
 
 class PlainLog(ZmqRaft):
@@ -67,7 +78,7 @@ class JetStream(Nats):
     stream = "events"
 
     async def create_stream(self, jetstream: Any) -> None:
-        await jetstream.add_stream(name=self.stream, subjects=[self.stream], num_replicas=self.size, allow_atomic=True)
+        await jetstream.add_stream(name=self.stream, subjects=[self.stream], num_replicas=self.size, allow_batched=True)
 
     def position(self) -> int:
         async def request() -> int:
@@ -91,38 +102,45 @@ class JetStream(Nats):
                 await acknowledgment
 
     @contextlib.asynccontextmanager
-    async def batch_sender(self, leader: int, entry_size: int) -> AsyncIterator[Send]:
-        """Send atomic batches, which need one acknowledgment each. nats-py has no method for them."""
+    async def fast_sender(self, leader: int, entry_size: int) -> AsyncIterator[Send]:
+        """Use fast ingest (NATS ADR-50), in which messages share an acknowledgment. nats-py has no method for it."""
+
+        async def publish(data: bytes, operation: _Ingest) -> None:
+            nonlocal sent_count
+            sent_count += 1
+            await client.publish(self.stream, data, reply=f"{inbox}.{batch_count}.fail.{sent_count}.{operation}.$FI")
+
+        async def next_reply() -> Any:
+            reply = json.loads((await replies.next_msg(TIMEOUT_S)).data)
+            if "error" in reply or reply.get("type") == "gap":
+                raise BenchError(f"JetStream has lost or refused a message: {reply}")
+            return reply
 
         async def send(data: bytes) -> None:
-            if len(batch) == batch_count:
-                await publish_batch()
-            batch.append(data)
+            nonlocal acknowledged_count
+            await publish(data, _Ingest.APPEND if sent_count else _Ingest.START)
+            if sent_count == 1:
+                await next_reply()
+            if sent_count % batch_count == 0:
+                await asyncio.sleep(0)  # lets the client write to its socket
+            while sent_count - acknowledged_count >= pending_max:
+                acknowledged_count = (await next_reply())["seq"]
 
-        async def publish_batch() -> None:
-            if len(pending) == _PENDING_BATCHES_MAX:
-                await pending.popleft()
-            batch_id = uuid.uuid4().hex
-            for number, data in enumerate(batch, 1):
-                headers = {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number)}
-                if number < len(batch):
-                    await jetstream._nc.publish(self.stream, data, headers=headers)
-                else:
-                    headers["Nats-Batch-Commit"] = "1"
-                    pending.append(await jetstream.publish_async(self.stream, data, headers=headers))
-            batch.clear()
-            await asyncio.sleep(0)  # lets the client write to its socket
-
-        batch: list[bytes] = []
-        batch_count = _pending_max(entry_size) // _PENDING_BATCHES_MAX
-        pending: deque[Awaitable[object]] = deque()
+        sent_count = 0
+        acknowledged_count = 0
+        pending_max = _pending_max(entry_size)
+        batch_count = pending_max // _PENDING_BATCHES_MAX
         async with self._jetstream(leader, dont_randomize=True) as jetstream:
+            client = jetstream._nc
+            inbox = client.new_inbox()
+            replies = await client.subscribe(f"{inbox}.>")
             yield send
-            await publish_batch()
-            await asyncio.gather(*pending)
+            await publish(b"", _Ingest.END)
+            while "stream" not in await next_reply():  # Only the final acknowledgment names the stream.
+                pass
 
     def bulk_senders(self) -> list[Sender]:
-        return [self.sender, self.batch_sender]
+        return [self.sender, self.fast_sender]
 
     async def subscribe(self, leader: int, position: int, receive: Receive) -> None:
         async def on_message(message: Any) -> None:

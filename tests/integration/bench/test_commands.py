@@ -68,6 +68,13 @@ def test_streaming(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     assert re.findall(r"\d(/s| ms) \|", output) == ["/s"] * 4 + [" ms"] * 2
 
 
+@pytest.mark.parametrize("command", ["goals latency", "scale 3-peers"])
+def test_some_rows_cannot_replace_a_table(bench: Bench, command: str) -> None:
+    status, _, errors = bench(f"{command} --docs")
+    assert status != 0
+    assert "--docs replaces the whole table" in errors
+
+
 def test_long_log(bench: Bench) -> None:
     _, output, errors = bench("long-log --mib 2")
     assert "copy: the new member" in output, errors
