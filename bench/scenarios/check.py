@@ -1,7 +1,8 @@
 """The performance regression check.
 
 It compares counts of calls and ratios of CPU times, because they barely depend on the speed or the load of the
-machine. Each round measures both sides of a ratio back to back.
+machine. Each round measures both sides of a ratio back to back. The two ratios for streaming also count long
+waits, so a very slow disk or an overloaded machine can lower them.
 
 The ratios do depend on how CPython was built. Without profile-guided optimization, as in pyenv's default build, the
 speedups are higher and the fractions of the baseline lower. So there is a profile for each kind of build.
