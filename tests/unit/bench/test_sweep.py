@@ -48,7 +48,7 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         ("sizing", "item | bytes"),
         ("sizing", "peak MiB with rows | snapshot"),
         ("sizing", "setup | writes"),
-        ("sizing", "1,000,000 keys, 60 s | zmqraft"),
+        ("sizing", "1,000,000 keys, 180 s | zmqraft"),
     ],
 )
 def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None:
