@@ -13,6 +13,17 @@ def test_only_problem_keeps_its_kind() -> None:
     assert search.explain() is problem
 
 
+def test_explanation_follows_the_latest_probes() -> None:
+    urls = {"a": "tcp://10.0.0.1:8047", "b": "tcp://10.0.0.2:8047"}
+    search = LeaderSearch(list(urls.items()))
+    search.on_failure(urls["b"], "b is down", is_timeout=False)
+    for _ in range(2):
+        search.on_response(urls["a"], leader_id=None, is_prompt=True)
+        assert search.explain() == "the cluster has no leader; no response from b"
+        search.on_failure(urls["a"], "a is silent", is_timeout=True)
+        assert search.explain() == "b is down; a is silent"
+
+
 def test_outdated_seed_does_not_hide_the_leader() -> None:
     """Both seeds were removed from the cluster, and only the first one knows that."""
     first, second, leader = ((name, f"tcp://10.0.0.{name}:8047") for name in "123")
