@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
-from itertools import chain, repeat
+import time
+from itertools import chain, count, repeat
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from bench.scenarios import check
 from bench.scenarios.check import ATTEMPTS, CALLS, ROUNDS, STORED, STREAMING, UPDATES, best_medians, regressions
 from bench.scenarios.operations import Operations
+from bench.systems.streams import PlainLog
 from support.builds import PURE
+from support.missing import linux_only
 
 
 def test_detects_slowdown_by_half_but_not_by_a_third() -> None:
@@ -43,6 +47,18 @@ def test_every_ratio_is_stored() -> None:
     fractions = [f"fraction of baseline, {in_flight} in flight" for in_flight in UPDATES]
     for profile in json.loads(STORED.read_text()).values():
         assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS, *STREAMING]
+
+
+@pytest.mark.slow
+@linux_only("the benchmarks")
+def test_streaming_ratios_count_waits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Each workload seems to last an hour, nearly all of it without using the CPU."""
+    hours = count(step=3600)
+    monkeypatch.setattr(check, "time", Mock(wraps=time, monotonic=lambda: next(hours)))
+    monkeypatch.setattr(check, "_task_switches_s", AsyncMock(return_value=1))
+    monkeypatch.setattr(check, "_ENTRY_COUNT", 36)
+    with PlainLog().running(tmp_path) as log:
+        assert check._streaming_ratios(log) == dict.fromkeys(STREAMING, 0.01)
 
 
 def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
