@@ -6,13 +6,13 @@ import abc
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from bench.harness.processes import Process, wait_until
+from bench.harness.processes import BenchError, Process, wait_until
 from support.command import free_ports, releasing_ports
 
 HOST = "127.0.0.1"
@@ -123,3 +123,10 @@ async def serve_workloads(connection: Connection, calls: Calls) -> None:
     while True:
         workload, *arguments = await asyncio.to_thread(connection.recv)
         connection.send(await workload(lambda: contextlib.nullcontext(calls), *arguments))
+
+
+def require_for_docs(systems: Iterable[type[BenchmarkCluster]]) -> None:
+    """Raise BenchError if a system is not installed, because a published table would lose its figures."""
+    for system in systems:
+        if missing := system().missing_dependency():
+            raise BenchError(f"--docs needs {system.name}, but {missing}")

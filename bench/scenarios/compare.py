@@ -15,7 +15,7 @@ from typing import NamedTuple
 import click
 
 from bench.harness import machine, workloads
-from bench.harness.cluster import BenchmarkCluster
+from bench.harness.cluster import BenchmarkCluster, require_for_docs
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import BenchError
 from bench.harness.report import DOCS, markdown_table, progress, replace_table, svg, svg_text
@@ -52,6 +52,8 @@ def compare(directory: Path, rounds: int, seconds: float, chart: Path, docs: boo
 
     Systems that are not installed are skipped; see docs/comparison.md, "Speed".
     """
+    if docs:
+        require_for_docs(SYSTEMS.values())
     environment = machine.describe(directory, rounds)
     results: dict[str, list[Sample]] = defaultdict(list)
     for number in range(1, rounds + 1):

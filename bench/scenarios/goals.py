@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import click
 
 from bench.harness import machine, workloads
-from bench.harness.cluster import KEYS, BenchmarkCluster, Workload
+from bench.harness.cluster import KEYS, BenchmarkCluster, Workload, require_for_docs
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
@@ -266,6 +266,8 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
         if rows:
             raise click.UsageError("--docs replaces the whole table, so it cannot be combined with rows")
         rows = _PUBLISHED_ROWS
+        published = [goal for goal in GOALS if goal.row in rows]
+        require_for_docs(figure.system for goal in published for figure in (goal.ours, goal.reference) if figure)
     environment = machine.describe(directory, rounds)
     lines: list[list[str]] = []
     others: set[str] = set()

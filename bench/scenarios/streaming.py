@@ -15,6 +15,7 @@ from statistics import median, quantiles
 
 from bench import CHECKOUT
 from bench.harness import machine
+from bench.harness.cluster import require_for_docs
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import BenchError, Worker
 from bench.harness.report import DOCS, markdown_table, progress, replace_table, spread
@@ -166,12 +167,12 @@ def streaming(directory: Path, rounds: int, seconds: float, docs: bool) -> None:
 
     Latencies are measured for twice as long as rates. JetStream is skipped if it is not installed.
     """
+    if docs:
+        require_for_docs([JetStream])
     environment = machine.describe(directory, rounds)
     streams: list[Stream] = [PlainLog()]
     jetstream = JetStream()
     if missing := jetstream.missing_dependency():
-        if docs:
-            raise BenchError(f"--docs needs {jetstream.name}, but {missing}")
         progress(f"skipping {jetstream.name}: {missing}")
     else:
         streams.append(jetstream)

@@ -75,6 +75,15 @@ def test_some_rows_cannot_replace_a_table(bench: Bench, command: str) -> None:
     assert "--docs replaces the whole table" in errors
 
 
+@pytest.mark.parametrize("command", ["compare", "goals", "streaming"])
+def test_missing_system_cannot_replace_a_table(bench: Bench, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
+    monkeypatch.setattr(f"bench.scenarios.{command}._measure", lambda *_: pytest.fail("the benchmark has started"))
+    status, _, errors = bench(f"{command} --docs")
+    assert status == 1
+    assert "--docs needs NATS JetStream, but not wanted" in errors
+
+
 def test_long_log(bench: Bench) -> None:
     _, output, errors = bench("long-log --mib 2")
     assert "copy: the new member" in output, errors
