@@ -66,6 +66,8 @@ def compare(directory: Path, rounds: int, seconds: float, chart: Path, docs: boo
                     label, sample = pattern.format(cluster.version()), _measure(cluster, seconds)
             except Exception as error:  # each client library has its own exceptions
                 progress(f"round {number}: {system.name} failed: {error!r}")
+                if docs:
+                    raise BenchError(f"--docs needs every round of {system.name}") from error
             else:
                 results[label].append(sample)
                 progress(f"round {number}: {label}: {sample.latency_ms:.2f} ms, {sample.per_s[1000]:,.0f}/s")

@@ -45,6 +45,8 @@ def sweep(
     docs: bool,
 ) -> None:
     """Measure throughput and latency by concurrency."""
+    if docs and not zmq_raft:
+        raise click.UsageError("--docs needs --zmq-raft, because the published table has a column for it")
     systems: list[ZmqCluster] = [Baseline(), ZmqRaft()]
     systems += [EncryptedZmqRaft()] if encrypted else []
     # With its default timeouts, zmq-raft rejects updates under the highest load.

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -82,6 +83,21 @@ def test_missing_system_cannot_replace_a_table(bench: Bench, monkeypatch: pytest
     status, _, errors = bench(f"{command} --docs")
     assert status == 1
     assert "--docs needs NATS JetStream, but not wanted" in errors
+
+
+def test_failed_system_cannot_replace_a_table(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compare, "SYSTEMS", {"zmqraft {}": EmbeddedKeyValue})
+    monkeypatch.setattr(EmbeddedKeyValue, "running", Mock(side_effect=OSError))
+    status, _, errors = bench("compare --docs")
+    assert status == 1
+    assert "--docs needs every round of zmqraft" in errors
+
+
+def test_published_sweep_needs_zmq_raft(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bench.scenarios.sweep.run_rounds", lambda *_: pytest.fail("the benchmark has started"))
+    status, _, errors = bench("sweep --docs")
+    assert status == 2
+    assert "--docs needs --zmq-raft" in errors
 
 
 def test_long_log(bench: Bench) -> None:
