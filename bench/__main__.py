@@ -23,7 +23,7 @@ from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.profiling import profile
-from bench.scenarios.resources import idle, memory, result_memory
+from bench.scenarios.resources import idle, memory
 from bench.scenarios.retention import long_log
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
@@ -55,7 +55,6 @@ cli = click.Group(
         monitoring,
         pipelining,
         profile,
-        result_memory,
         scale,
         snapshot_latency,
         streaming,

@@ -39,12 +39,6 @@ class Dictionary(StateMachineBase):
         self.values = pickle.loads(b"".join(snapshot.chunks()))
 
 
-class UncompactedDictionary(Dictionary):
-    """A `Dictionary` without snapshots."""
-
-    snapshot = StateMachineBase.snapshot
-
-
 class AsyncDictionary(aio.StateMachineBase):
     """`Dictionary` in the event loop."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 from typing import Any
 
@@ -84,3 +85,16 @@ def test_rejects_malformed_results(value: object) -> None:
 def test_rejects_malformed_queries(table: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         unpack_queries(b"\1\0" + table, b"ab")
+
+
+@pytest.mark.parametrize("size", [pytest.param(128, marks=pytest.mark.slow), 65536])
+def test_full_cache_takes_the_documented_memory(size: int) -> None:
+    cache = ResultCache()
+    tracemalloc.start()
+    try:
+        for index in range(1, (48 << 20) // size, 16):
+            cache.add(index, index + 15, [bytes(size) for _ in range(16)])
+        used_size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 24 << 20 < used_size < 33 << 20
