@@ -46,6 +46,12 @@ from zmqraft.errors import (
 )
 
 if TYPE_CHECKING:
+    from zmqraft import api as api
+    from zmqraft import client as client
+    from zmqraft import common as common
+    from zmqraft import protocol as protocol
+    from zmqraft import server as server
+    from zmqraft import utils as utils
     from zmqraft.api import SnapshotBase, StateMachineBase
     from zmqraft.client import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
     from zmqraft.common import SnapshotChunk
@@ -152,15 +158,24 @@ _MODULES = {
     "ZmqRaftProducer": "zmqraft.client",
     "ZmqRaftSubscriber": "zmqraft.client",
 }
+#: The subpackages that zmq-raft has too. They need no import of their own, as in ``raft.server.ZmqRaft``.
+_NAMESPACES = ("api", "client", "common", "protocol", "server", "utils")
 
 
-def __getattr__(name: str) -> Any:
+def _import_lazily(name: str) -> Any:
     """Import the exports lazily, so that the ``zmqraft`` command starts quickly."""
+    if name in _NAMESPACES:
+        return importlib.import_module(f"zmqraft.{name}")
     if name in __all__:
         return getattr(importlib.import_module(_MODULES.get(name, "zmqraft.replicated")), name)
     raise AttributeError(f"module 'zmqraft' has no attribute {name!r}")
 
 
+# A type checker that saw this would accept any misspelled name.
+if not TYPE_CHECKING:
+    __getattr__ = _import_lazily
+
+
 def __dir__() -> list[str]:
     """Include the lazy exports, for tab completion and ``help()``."""
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *__all__, *_NAMESPACES})

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import assert_type
 
+import zmqraft as raft
 from zmqraft import Client, ObjectLimits, Observer, Peer, Queue, Replicated, Table, Timer, command, query
 from zmqraft.asyncio import Client as AsyncClient
 from zmqraft.asyncio import Peer as AsyncPeer
@@ -136,3 +137,10 @@ async def check_async(peer: AsyncPeer, counters: Counters) -> None:
     await peer.apply(len, "x")  # type: ignore[arg-type]
     async for index in peer.changes(counters):
         print(index + 1)
+
+
+def check_lazy_names(peer: raft.server.ZmqRaft) -> None:
+    assert_type(peer, raft.ZmqRaft)
+    print(raft.api.LogBase, raft.client.ZmqRaftClient, raft.common.LogEntry, raft.protocol.Protocols, raft.utils.id)
+    print(raft.ZmqRaftProduser)  # type: ignore[attr-defined]
+    print(raft.server.ZmqRraft)  # type: ignore[attr-defined]

@@ -6,6 +6,8 @@ import importlib
 import importlib.metadata
 import inspect
 import pkgutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from types import ModuleType
 from typing import get_origin
@@ -60,3 +62,13 @@ def test_version_matches_distribution() -> None:
     except importlib.metadata.PackageNotFoundError:
         return
     assert zmqraft.__version__ == installed
+
+
+@pytest.mark.quick("common.LogEntry")
+@pytest.mark.parametrize(
+    "name",
+    ["api.LogBase", "client.ZmqRaftClient", "common.LogEntry", "protocol.Protocols", "server.builder", "utils.id"],
+)
+def test_zmq_raft_namespace_loads_on_first_use(name: str) -> None:
+    source = f"import sys, zmqraft as raft; assert 'zmq' not in sys.modules; raft.{name}"
+    subprocess.run([sys.executable, "-P", "-c", source], check=True)

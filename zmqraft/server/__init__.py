@@ -15,6 +15,7 @@ from zmqraft.config.settings import (
 )
 
 if TYPE_CHECKING:
+    from zmqraft.server import builder as builder
     from zmqraft.server.builder import build_peer
     from zmqraft.server.runtime.peer import ZmqRaft
     from zmqraft.server.transport.broadcast import BroadcastStateMachine
@@ -50,13 +51,20 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _import_lazily(name: str) -> Any:
     """Import the runtime lazily, because client commands need only the settings."""
     if name == "RpcSocket":
         name = "ZmqRpcSocket"
+    if name == "builder":
+        return importlib.import_module("zmqraft.server.builder")
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+# A type checker that saw this would accept any misspelled name.
+if not TYPE_CHECKING:
+    __getattr__ = _import_lazily
 
 
 def __dir__() -> list[str]:
