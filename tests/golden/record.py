@@ -160,7 +160,7 @@ def _small_files(directory: Path) -> Samples:
     yield "snapshot to install", settings.data.compact.install
     yield "admission record after a restore", AdmissionRecord(restore="waiting", first_lost=7).encode()
 
-    source = MagicMock(credentials={"secret": files.SECRET})
+    source = MagicMock(client_options={"secret": files.SECRET})
     config = MagicMock(peers=files.PEERS, cluster_id=None)
     with patch("os.urandom", lambda size: bytes(range(size))):
         head = Head.of(source, config, {"hasObjects": False, "diverged": {"b": [1, 2]}})

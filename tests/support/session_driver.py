@@ -73,7 +73,7 @@ class Driver:
         self._link = session.link
 
     @classmethod
-    def following(cls, *, peers: list[tuple[str | None, str]] | None = None, heartbeat_s: float = 0.0) -> Driver:
+    def following(cls, *, peers: list[tuple[str | None, str]] | None = None, **options: Any) -> Driver:
         """Return a session that follows the leader, with the three peers as seeds, in this order."""
         return cls(
             ClientSession(
@@ -81,7 +81,7 @@ class Driver:
                 secret=SECRET,
                 timeout=TIMEOUT_S,
                 grace_delay_s=GRACE_S,
-                heartbeat_s=heartbeat_s,
+                **options,
             )
         )
 

@@ -82,7 +82,7 @@ def check(address: ClusterAddress, data: str) -> int:
     """
     content = sys.stdin.buffer.read() if data == "-" else os.fsencode(data)
     request_id = new_request_id()
-    with ZmqRaftClient(address.urls, timeout=address.timeout, **address.credentials) as client:
+    with ZmqRaftClient(address.urls, timeout=address.timeout, **address.client_options) as client:
         try:
             checksum = client.apply(content, request_id=request_id)
         except CommandError as error:

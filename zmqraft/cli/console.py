@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from zmqraft.cli.options import ClusterAddress, cluster_options
+from zmqraft.cli.options import CONSOLE_NAMESPACE, ClusterAddress, cluster_options
 
 
 @click.command()
@@ -33,6 +33,10 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
         raise click.ClickException("standard input is closed")
     # Commands read their default options from the environment.
     os.environ["ZMQRAFT_URL"] = " ".join(cluster.urls)
+    if cluster.config is not None:
+        path, namespace = cluster.config
+        os.environ["ZMQRAFT_CONFIG"] = path
+        os.environ[CONSOLE_NAMESPACE] = namespace
     os.environ["ZMQRAFT_SECRET"] = os.fsdecode(cluster.secret)
     if cluster.keys is not None:
         os.environ["ZMQRAFT_KEYS"] = cluster.keys

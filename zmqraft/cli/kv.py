@@ -217,7 +217,7 @@ class CliClient(Client):
     @classmethod
     def connect(cls, cluster: ClusterAddress) -> CliClient:
         """Return a client of a cluster."""
-        return cls(cluster.urls, timeout=cluster.timeout, **cluster.credentials)
+        return cls(cluster.urls, timeout=cluster.timeout, **cluster.client_options)
 
     def at(self, path: str) -> CliClient:
         """Return a client that calls the object at ``path``, such as ``Shop.prices``."""

@@ -35,7 +35,7 @@ def list_locks(cluster: ClusterAddress, name: str | None, as_json: bool) -> None
 
     Waiters are listed in the order in which they will get the lock.
     """
-    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         rows = []
         for lock in client.locks(name).values():
             rows += [_row(request) for request in (lock.holder, *lock.waiters)]
@@ -61,7 +61,7 @@ def break_lock(cluster: ClusterAddress, name: str, force: bool) -> None:
     With --force, a holder that is still running overlaps with the next one, and only fencing tokens protect your
     resources. Waiters with the holder's key lose their place in the queue.
     """
-    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         holder = client.break_lock(name, force=force)
         if holder is None:
             raise click.ClickException(f"the lock {name!r} is not held")

@@ -48,7 +48,7 @@ def append(cluster: ClusterAddress, data: str | None, chomp: bool, request_id: b
         raise click.UsageError("--request-id identifies a single entry, so it requires DATA")
     output = Output()
     lines = _read_stdin(chomp) if data is None else [os.fsencode(data)]
-    with ZmqRaftClient(cluster.urls, **cluster.credentials) as client:
+    with ZmqRaftClient(cluster.urls, **cluster.client_options) as client:
         for used_id, index in _append(client, lines, cluster.timeout, request_id):
             if as_json:
                 output.json({"index": index, "requestId": used_id.hex()})
@@ -154,7 +154,7 @@ def read(
         follow=follow,
         snapshots=as_json,
         timeout=cluster.timeout,
-        **cluster.credentials,
+        **cluster.client_options,
     ) as entries:
         while entries.last_index < end and (item := _next_item(entries)) is not None:
             if first is None:
@@ -173,7 +173,7 @@ def _find_range(
     cluster: ClusterAddress, first: int | None, tail: int | None, all_types: bool
 ) -> tuple[int | Literal["oldest"], float]:
     """Return the index after which to start, and the last index of a tail. Report entries that will be skipped."""
-    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         # This request fails if the cluster is unreachable at the start. With --follow, later outages are waited out.
         info = client.request_log_info()
         end = math.inf

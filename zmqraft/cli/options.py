@@ -22,20 +22,24 @@ from zmqraft.config.loading import (
     settings_from_env,
     with_env_defaults,
 )
-from zmqraft.config.settings import PeerAddress
+from zmqraft.config.settings import ClientSettings, PeerAddress
 from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
 from zmqraft.protocol.outgoing import Failure, Problem
 from zmqraft.protocol.request_id import request_id_from_text
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
 from zmqraft.server.monitor.probe import Cluster, probe_cluster
-from zmqraft.utils.monitor import query_peer
+from zmqraft.utils.monitor import query_all, query_peer
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
 #: Default configuration file names, looked up in the working directory.
 _CONFIG_FILE_NAMES = tuple(f"zmqraft.{suffix}" for suffix in ("yaml", "yml", "json", "hjson", "toml"))
 #: The file that ``zmqraft init`` writes. Used if none of `_CONFIG_FILE_NAMES` exists.
 INIT_FILE_NAME = "cluster.yaml"
+#: The environment variable in which ``zmqraft console`` passes ``--ns`` to its commands.
+CONSOLE_NAMESPACE = "_ZMQRAFT_CONSOLE_NS"
+#: Seconds for which a probe waits for the spares, which may not exist.
+_SPARE_TIMEOUT_S = 1.0
 
 
 class OrderedGroup(click.Group):
@@ -54,7 +58,13 @@ def _parse_request_id(ctx: click.Context, param: click.Parameter, value: str | N
 
 
 _namespace_option = click.option(
-    "--ns", "namespace", metavar="KEY", default=NAMESPACE_DEFAULT, show_default=True, help="Top-level key in that file."
+    "--ns",
+    "namespace",
+    metavar="KEY",
+    envvar=CONSOLE_NAMESPACE,
+    default=NAMESPACE_DEFAULT,
+    show_default=True,
+    help="Top-level key in that file.",
 )
 _config_option = click.option(
     "-c",
@@ -103,10 +113,36 @@ class ClusterAddress:
         """The keyword arguments that authenticate a client."""
         return {"secret": self.secret, "keys": self.keys}
 
+    @property
+    def spare_urls(self) -> dict[str, str]:
+        """The URLs of the spares by ID, unless ``--url`` has replaced the addresses of the file."""
+        if set(self.urls) != set(self.configured_urls.values()):
+            return {}
+        return {spare.id: spare.url for spare in self.spares}
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """The keyword arguments of a client that searches for the leader."""
+        return {**self.credentials, "spares": self.spare_urls}
+
+    def _added_spares(self, cluster: Cluster) -> list[str]:
+        """Return the URLs of the spares that are members by their own account, although ``cluster`` lacks them."""
+        ids = {url: peer_id for peer_id, url in self.spare_urls.items() if peer_id not in cluster.members}
+        timeout = min(self.timeout, _SPARE_TIMEOUT_S)
+        query = functools.partial(query_peer, timeout=timeout, fail_fast=True, **self.credentials)
+        added = []
+        for peer in query_all([*ids], query):
+            is_member = peer.config is not None and ids[peer.url] in dict(peer.config.peers)
+            if is_member and cluster.id in (None, peer.cluster_id):
+                added.append(peer.url)
+        return added
+
     def probe(self) -> Cluster:
         """Query every peer of the cluster."""
-        query = functools.partial(query_peer, timeout=self.timeout, fail_fast=True, **self.credentials)
+        query = functools.cache(functools.partial(query_peer, timeout=self.timeout, fail_fast=True, **self.credentials))
         cluster = probe_cluster(self.urls, self.configured_urls, query)
+        if cluster.leader is None and (added := self._added_spares(cluster)):
+            cluster = probe_cluster([*self.urls, *added], self.configured_urls, query)
         configured = self.with_spares(cluster.members).configured_urls
         # While encryption is being enabled, a member may keep its unencrypted URL, which the file lists as ``plain``.
         # If a member does, count that URL as the configured one, so that the doctor reports no difference.
@@ -174,34 +210,29 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         is_unspecified = config is None and not urls
         if is_unspecified and os.environ.get("ZMQRAFT_PEERS"):
-            peers, file_secret, file_keys = env_for_clients()
+            loaded = env_for_clients()
             if keys == os.environ.get("ZMQRAFT_KEYS"):
                 # The variable may name a directory, in which `env_for_clients` has found the key file.
-                keys = file_keys
+                keys = loaded.keys
         else:
             found = find_config_file(Path()) if is_unspecified else None
             if found is not None:
                 config = str(_check_owner(found))
-            if config is None:
-                peers = ()
-                file_secret = b""
-                file_keys = None
-            else:
-                peers, file_secret, file_keys = load_for_clients(config, namespace=namespace)
+            loaded = ClientSettings() if config is None else load_for_clients(config, namespace=namespace)
         if urls:
             seed_urls = tuple(map(_parse_url, urls))
-        elif peers:
-            seed_urls = tuple(peer.url for peer in peers)
+        elif loaded.peers:
+            seed_urls = tuple(peer.url for peer in loaded.peers)
         else:
             seed_urls = (_URL_DEFAULT,)
         cluster = ClusterAddress(
             urls=seed_urls,
-            secret=file_secret if secret is None else os.fsencode(secret),
+            secret=loaded.secret if secret is None else os.fsencode(secret),
             timeout=timeout,
-            keys=file_keys if keys is None else keys,
+            keys=loaded.keys if keys is None else keys,
             config=None if config is None else (config, namespace),
-            configured_peers=peers,
-            spares=() if config is None else load_peers(config, "spares", namespace=namespace),
+            configured_peers=loaded.peers,
+            spares=loaded.spares,
         )
         try:
             return command(cluster, **arguments)
@@ -276,8 +307,7 @@ def peer_options(
         overrides = with_env_defaults(id=peer_id, bind=bind, pub=pub, www=www)
         if config is None and os.environ.get("ZMQRAFT_PEERS"):
             if check_id is not None and overrides["id"]:
-                peers, _, _ = env_for_clients()
-                check_id(overrides["id"], peers)
+                check_id(overrides["id"], env_for_clients().peers)
             return command(settings_from_env(**overrides), **arguments)
         path = find_config_file(Path()) if config is None else Path(config)
         if path is None:

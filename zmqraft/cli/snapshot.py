@@ -92,7 +92,7 @@ def _confirm_loss(member: PeerResponse, yes: bool) -> None:
 
 def _read_commit_index(address: ClusterAddress) -> int:
     """Return a commit index that a quorum has confirmed. That of a restarted or isolated peer may be too low."""
-    with ZmqRaftClient(address.urls, **address.credentials) as client:
+    with ZmqRaftClient(address.urls, **address.client_options) as client:
         try:
             return client.read_index(timeout=address.timeout)
         except RequestTimeoutError:

@@ -95,7 +95,7 @@ def reset_time_command(cluster: ClusterAddress) -> None:
     Correct the clocks first: nothing is changed unless a majority of the members and this host agree on the time.
     Pending timers keep their remaining delays. Times that commands have stored do not change. Requires the admin role.
     """
-    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         reset_time(client)
     Output().line("the cluster time matches the clocks again")
 
@@ -105,7 +105,7 @@ def _apply(
 ) -> None:
     """Run a command for each timer. ``verb`` reports a success, and ``noun`` names what a failed call did not find."""
     unknown = []
-    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         for timer_id in timer_ids:
             if client.options(object=LOCKS).apply(command, timer_id):
                 Output().line(f"{verb} timer {timer_id}")

@@ -41,7 +41,7 @@ class ClientOptions:
             starts polling the other peers, and fails over as soon as a peer reports a new leader.
         election_grace_delay: The delay before all peers are probed again if no leader was found.
         heartbeat_interval: The interval between configuration requests to the leader, which keep an idle client up to
-            date. With 0, the interval is 10 seconds, and requests are sent only while the client is already connected.
+            date. With 0, the interval is 10 seconds, and a client connects only for its first request.
         broadcast_timeout: The idle timeout after which a subscriber searches for the leader again. Leaders
             publish a heartbeat every 0.5 seconds.
         in_flight_max: The maximum number of updates in flight; further updates wait. They also wait while 64 MiB are in
@@ -55,6 +55,7 @@ class ClientOptions:
         socket_options: ZeroMQ options for every socket, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
         context: The ZeroMQ context. By default, the clients of a process share one that allows as many sockets as
             libzmq can have. In your own, ``zmq.MAX_SOCKETS`` must allow three sockets per connection.
+        spares: The URLs of peers that may have been added later, by id. They are asked only if no other peer leads.
 
     Raises:
         ConfigurationError: A value is invalid.
@@ -74,6 +75,7 @@ class ClientOptions:
     buffer_size_max: int = 16 * 1024 * 1024
     socket_options: Mapping[int, int | bytes] | None = None
     context: zmq.Context[Any] | None = None
+    spares: Mapping[str, str] | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.secret, (str, bytes, bytearray, memoryview)):
@@ -114,6 +116,7 @@ class ClientKeywords(TypedDict, total=False):
     buffer_size_max: int
     socket_options: Mapping[int, int | bytes] | None
     context: zmq.Context[Any] | None
+    spares: Mapping[str, str] | None
 
 
 def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str]]:
@@ -140,6 +143,15 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
         for _, url in peers:
             check_has_key(url)
     return peers
+
+
+def parse_spares(spares: Mapping[str, str] | None, options: ClientOptions) -> dict[str, str]:
+    """Return the canonical URL of each spare, by id. Raises ConfigurationError if ``spares`` is invalid."""
+    if not spares:
+        return {}
+    if not isinstance(spares, Mapping):
+        raise ConfigurationError(f"spares must be a mapping from id to URL, not {spares!r}")
+    return {str(peer_id): url for peer_id, url in parse_urls(spares, options)}
 
 
 def update_arguments(positional: tuple[Any, ...], data: Any, request_id: bytes | None) -> tuple[Bytes, bytes | None]:

@@ -15,16 +15,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from zmqraft.config.settings import PeerAddress, Settings, read_peers, settings_for_clients
+from zmqraft.config.settings import ClientSettings, PeerAddress, Settings, read_peers, settings_for_clients
 from zmqraft.errors import ConfigurationError
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
 #: The environment variables that take the place of a configuration file, and so conflict with ``ZMQRAFT_CONFIG``.
 _FILE_VARIABLES = ("ZMQRAFT_PEERS", "ZMQRAFT_DATA_DIR", "ZMQRAFT_SECRET", "ZMQRAFT_KEYS")
-
-#: The peers, the secret and the path of the key file.
-ClientSettings = tuple[tuple[PeerAddress, ...], bytes, str | None]
 
 
 def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **overrides: str | None) -> Settings:
@@ -46,15 +43,19 @@ def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **ove
 
 
 def load_for_clients(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> ClientSettings:
-    """Return the peers, the secret and the key path from a configuration file. Raises like `load_settings`."""
+    """Return a client's settings from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
         return settings_for_clients(mapping)
 
 
 def client_arguments(loaded: ClientSettings, keys: str | Path | None = None) -> dict[str, Any]:
     """Turn the result of `load_for_clients` into the arguments of a client. ``keys`` takes priority."""
-    peers, secret, default_keys = loaded
-    return {"peers": {peer.id: peer.url for peer in peers}, "secret": secret, "keys": keys or default_keys}
+    return {
+        "peers": {peer.id: peer.url for peer in loaded.peers},
+        "spares": {peer.id: peer.url for peer in loaded.spares},
+        "secret": loaded.secret,
+        "keys": keys or loaded.keys,
+    }
 
 
 def load_peers(path: str | Path, name: str, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
@@ -88,7 +89,7 @@ def settings_from_env(**overrides: str | None) -> Settings:
 
 
 def env_for_clients() -> ClientSettings:
-    """Return the peers, the secret and the key path from the environment, or from the file ``ZMQRAFT_CONFIG``."""
+    """Return a client's settings from the environment, or from the file ``ZMQRAFT_CONFIG``."""
     if path := os.environ.get("ZMQRAFT_CONFIG"):
         _reject_variables("ZMQRAFT_PEERS")
         with _error_context(path, NAMESPACE_DEFAULT) as section:

@@ -849,23 +849,35 @@ def _key_file(value: str, name: str) -> Path:
     return Path(value, name) if Path(value).is_dir() else Path(value)
 
 
-def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
-    """Return the peers, the secret and the key path for a client, from the contents of a configuration file."""
+@dataclass(frozen=True)
+class ClientSettings:
+    """The part of a configuration file that clients use."""
+
+    peers: tuple[PeerAddress, ...] = ()
+    spares: tuple[PeerAddress, ...] = ()
+    secret: bytes = field(default=b"", repr=False)
+    #: The path of the key file.
+    keys: str | None = None
+
+
+def settings_for_clients(mapping: Mapping[str, Any]) -> ClientSettings:
+    """Return the settings of a client, from the contents of a configuration file."""
     if "peers" not in mapping:
         raise Settings.error("peers", "is missing")
     peers = read_peers(mapping, "peers")
+    spares = read_peers(mapping, "spares")
     secret = checked(Settings, "secret", _read_secret, mapping.get("secret", b""))
     if mapping.get("keys") is None:
-        return peers, secret, None
+        return ClientSettings(peers, spares, secret)
     keys = checked(Settings, "keys", text, mapping["keys"])
     # Prefer the admin key. If it is missing, use the first peer key that exists: a peer's machine has that peer's key.
-    ids = [peer.id for peer in peers + read_peers(mapping, "spares")]
+    ids = [peer.id for peer in peers + spares]
     paths = [_key_file(keys, name) for name in (CLIENT_KEY, *ids)]
     for path in paths:
         if os.path.exists(path):
-            return peers, secret, str(path)
+            return ClientSettings(peers, spares, secret, str(path))
     # No key file exists. Return the admin key's path, so that the error from opening it names that file.
-    return peers, secret, str(paths[0])
+    return ClientSettings(peers, spares, secret, str(paths[0]))
 
 
 def read_peers(mapping: Mapping[str, Any], name: str) -> tuple[PeerAddress, ...]:

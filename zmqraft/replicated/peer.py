@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, Typ
 
 from zmqraft._process import wait_in_steps
 from zmqraft.api.ready_emitter import check_listener
-from zmqraft.client.arguments import ClientOptions, parse_urls
+from zmqraft.client.arguments import ClientOptions, parse_spares, parse_urls
 from zmqraft.client.io.waiting import run
 from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,
@@ -421,11 +421,12 @@ class ObserverBase(PeerBase):
         types: Iterable[type] = (),
         wait: bool = True,
         timeout: float | timedelta | None = TIMEOUT,
+        spares: Mapping[str, str] | None = None,
     ) -> None:
         options = client_options(secret, keys)
         check_peers(peers)
         urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
-        config = NodeConfig("observer", urls, options.secret_bytes)
+        config = NodeConfig("observer", urls, options.secret_bytes, spares=parse_spares(spares, options))
         catalog = catalog_of(objects, types)
         node = Node(config, catalog, RealNodePlatform(options))
         self._attach(node, wait, timeout)
@@ -666,6 +667,7 @@ class Observer(ObserverBase, Peer):
         types: Value classes to support in addition to those in the annotations and the module of an object.
         wait: Whether `start` waits until the observer has caught up. If False, the first calls and reads wait instead.
         timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
+        spares: Peers that may have been added later, by id. They are asked only if no other peer leads.
 
     Raises:
         ConfigurationError: An address, the key file or ``timeout`` is invalid.

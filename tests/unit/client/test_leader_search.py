@@ -1,8 +1,14 @@
-"""The explanation of a search for the leader. test_session.py covers the search itself."""
+"""Explanations, spares and idle sessions in the search for the leader. test_session.py covers the search itself."""
 
 from __future__ import annotations
 
+import pytest
+
+from support.command import WAIT_TIMEOUT_S
+from support.session_driver import PEERS, TIMEOUT_S, URLS, Driver
+from zmqraft._logging import LOG_QUEUE
 from zmqraft.client.session.leader_search import LeaderSearch
+from zmqraft.protocol import Protocols
 from zmqraft.protocol.outgoing import Problem
 
 
@@ -33,3 +39,62 @@ def test_outdated_seed_does_not_hide_the_leader() -> None:
         search.learn(members)
         search.on_response(url, hint := leader_id, is_prompt=True)
     assert [search.next(), search.next()] == [leader[1], None]
+
+
+def test_added_spare_is_asked_last() -> None:
+    driver = Driver.following(peers=[("1", URLS["1"])], spares={"2": URLS["2"]})
+    driver.update()
+    assert (driver.read_one(b"^").url, driver.polled) == (URLS["1"], [])
+    driver.advance(TIMEOUT_S)
+    assert driver.polled == [URLS["2"]]
+    driver.hint("2")
+    driver.find_leader("2")
+    assert (driver.read_one(b"=").url, driver.session.poll_urls) == (URLS["2"], ())
+
+
+@pytest.mark.parametrize(("spare_id", "cluster_id"), [("4", "ours"), ("2", "theirs")], ids=["unused", "foreign"])
+def test_other_spare_changes_nothing(spare_id: str, cluster_id: str) -> None:
+    def search(spares: dict[str, str]) -> object:
+        driver = Driver.following(peers=[("1", URLS["1"])], spares=spares)
+        driver.update()
+        driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIGURATION, False, None, PEERS[:1], "ours")
+        if spares:
+            driver.hint("2", cluster_id=cluster_id)
+        driver.advance(5)
+        return driver.links, driver.session.explain()
+
+    assert search({spare_id: "tcp://10.0.0.4:8047"}) == search({})
+
+
+def answer_at(driver: Driver, peer_id: str, seconds: int, members: list[list[str]], cluster_id: str = "ours") -> None:
+    """Let only one peer respond to probes, as the leader."""
+    for _ in range(10 * seconds):
+        driver.advance(0.1)
+        for message in driver.read():
+            if (message.type, message.url) == (b"^", URLS[peer_id]):
+                driver.reply(message, Protocols.REQUEST_CONFIGURATION, True, peer_id, members, cluster_id)
+
+
+def test_idle_session_follows_the_members_after_an_outage(caplog: pytest.LogCaptureFixture) -> None:
+    driver = Driver.following(peers=[("1", URLS["1"])], members_interval_s=10)
+    driver.update(timeout=1)
+    answer_at(driver, "1", 2, PEERS[:1])
+    driver.advance(600)
+    assert len(driver.read()) <= 60
+    answer_at(driver, "1", 15, PEERS[:2])
+    answer_at(driver, "2", 15, PEERS[1:2])
+    driver.update()
+    assert driver.read_one(b"=").url == URLS["2"]
+    LOG_QUEUE.flush(WAIT_TIMEOUT_S)
+    assert not [message for message in caplog.messages if "available" in message]
+
+
+def test_unused_producer_follows_the_members_of_any_cluster() -> None:
+    driver = Driver.following(peers=[("1", URLS["1"])], members_interval_s=10)
+    driver.session.is_producer = True
+    driver.session.follow_members(driver.now)
+    answer_at(driver, "1", 15, PEERS[:2])
+    assert URLS["2"] in driver.session.peer_urls
+    update = driver.update()
+    answer_at(driver, "1", 2, PEERS[:1], cluster_id="restored")
+    assert (update.pending, driver.session.cluster_id) == (True, "restored")

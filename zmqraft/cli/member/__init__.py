@@ -46,7 +46,7 @@ def member() -> None:
 @cluster_options
 def list_members(cluster: ClusterAddress, as_json: bool) -> None:
     """List the members."""
-    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         current = client.request_config()
     _print_members(as_json, current)
     _check_config_file(cluster, current.peers)
@@ -133,7 +133,7 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
     ID defaults to any member that is up to date. Writes pause briefly, and none is lost. If no member takes over, the
     leader stays. Requires the admin role.
     """
-    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         info = client.request_config()
         old = info.leader_id
         for name in (target, source):
@@ -176,7 +176,7 @@ def _only_once(edit: Callable[[Peers], Peers]) -> Callable[[Peers], Peers]:
 
 def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bool, force: bool, as_json: bool) -> None:
     """Validate, apply and report the change that ``edit`` makes to the current members."""
-    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+    with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         current = client.request_config()
 
         def plan(members: Peers) -> tuple[MemberChange, dict[str, str]]:
@@ -395,6 +395,16 @@ def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, prob
     notice("dry run: nothing was changed")
 
 
+def _yaml_list(setting: str, peers: list[PeerAddress]) -> list[str]:
+    """Return the lines of a configuration file that set ``setting`` to ``peers``."""
+    lines = [f"  {setting}:" if peers else f"  {setting}: []"]
+    for peer in peers:
+        fields = {name: value for name, value in dataclasses.asdict(peer).items() if value is not None}
+        # A JSON object is valid YAML.
+        lines.append(f"    - {json.dumps(fields)}")
+    return lines
+
+
 def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
     """Explain how to reconcile the configuration file with the members, if they differ."""
     if cluster.config is None:
@@ -403,15 +413,10 @@ def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
     member_ids = dict(members).keys()
     configured = {peer.id: peer for peer in cluster.with_spares(member_ids).configured_peers}
     if configured.keys() != member_ids:
-        lines = [f"{path} lists different members. Update it on every host:", "  peers:"]
-        spares = {spare.id for spare in cluster.spares}
-        for peer_id, url in members:
-            if peer_id in spares:
-                continue
-            peer = configured.get(peer_id, PeerAddress(peer_id, url))
-            fields = {name: value for name, value in dataclasses.asdict(peer).items() if value is not None}
-            # A JSON object is valid YAML.
-            lines.append(f"    - {json.dumps(fields)}")
+        peers = [configured.get(peer_id, PeerAddress(peer_id, url)) for peer_id, url in members]
+        lines = [f"{path} lists different members. Update it on every host:", *_yaml_list("peers", peers)]
+        if cluster.spares:
+            lines += _yaml_list("spares", [spare for spare in cluster.spares if spare.id not in member_ids])
         notice("\n".join(lines))
         return
     # While encryption is being enabled, members still use the addresses that the file lists as ``plain``.

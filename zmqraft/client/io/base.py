@@ -50,11 +50,11 @@ from zmqraft.client.session.requests import (
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
 from zmqraft.config.loading import (
     NAMESPACE_DEFAULT,
-    ClientSettings,
     client_arguments,
     env_for_clients,
     load_for_clients,
 )
+from zmqraft.config.settings import ClientSettings
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,

@@ -341,6 +341,7 @@ class ProducerBase(ClusterConstructors, ABC):
         self._driver = IoThread(session, options)
         self._requester = Requester(session, self._driver, options, name="a ZmqRaftProducer")
         self._pipeline = Pipeline(self._requester)
+        self._driver.post(session.follow_members)
         warn_at_exit(self._pipeline)
 
     @property

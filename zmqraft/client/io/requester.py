@@ -19,7 +19,7 @@ from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from zmqraft._process import AFTER_FORK
-from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_urls
+from zmqraft.client.arguments import ClientOptions, Urls, deadline_after, parse_spares, parse_urls
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import InFlightLimit
 from zmqraft.client.session.requests import Request
@@ -70,6 +70,7 @@ def new_session(urls: Urls, options: ClientOptions, *, follows_leader: bool) -> 
         grace_delay_s=options.election_grace_delay,
         heartbeat_s=options.heartbeat_interval,
         members_interval_s=_MEMBERS_INTERVAL_S if follows_leader else math.inf,
+        spares=parse_spares(options.spares, options),
         follows_leader=follows_leader,
         ids_lock=threading.RLock(),
     )

@@ -1,7 +1,8 @@
 """Leader discovery: chooses the next peer to probe. See docs/protocol.md, "Clients".
 
 To *probe* a peer is to ask it who the leader is. The *seeds* are the peers that the application has given to the
-client. The *members* are the peers that the cluster has reported.
+client. The *members* are the peers that the cluster has reported. A *spare* may never have been added, so it is not
+probed. It becomes a seed once a peer lists it as a member.
 
 A search consists of passes, with a delay between them. A pass probes each peer at most once, so that two peers that
 report each other as the leader cannot redirect the client forever.
@@ -29,12 +30,13 @@ _BACKOFF_MAX = 4
 class LeaderSearch:
     """The known peers in probe order, and the progress of the current search for the leader.
 
-    The known peers are the seeds, which are permanent, and the members of the last configuration received. Seeds are
-    given as pairs of id (or None) and URL.
+    The known peers are the seeds, which are permanent, and the members of the last configuration received. Seeds and
+    spares are given as pairs of id (or None) and URL.
     """
 
-    def __init__(self, seeds: Sequence[tuple[str | None, str]]) -> None:
+    def __init__(self, seeds: Sequence[tuple[str | None, str]], spares: Iterable[tuple[str, str]] = ()) -> None:
         self._seeds = list(seeds)
+        self._spares = dict(spares)
         #: Whether the seed URLs include public keys. Only members whose URLs agree with the seeds in this are used.
         self.has_keys = any(_has_key(url) for _, url in seeds)
         #: The multiplier of the probe timeout.
@@ -71,6 +73,11 @@ class LeaderSearch:
         """The URLs of all known peers, in probe order."""
         return tuple(self._order)
 
+    @property
+    def spare_urls(self) -> tuple[str, ...]:
+        """The URLs of the spares that no peer has listed as members."""
+        return tuple(self._spares.values())
+
     def url_of(self, peer_id: str) -> str | None:
         """Return the URL of a peer, or None if it is unknown."""
         return self._url_by_id.get(peer_id)
@@ -87,12 +94,20 @@ class LeaderSearch:
         new_urls = _unique(url for _, url in seeds if url not in self._order)
         self._order = new_urls + self._order
 
+    def promote_spares(self, members: Iterable[tuple[str, str]]) -> bool:
+        """Turn the spares among ``members`` into seeds. Return whether there were any."""
+        added = [(peer_id, self._spares.pop(peer_id)) for peer_id, _ in members if peer_id in self._spares]
+        if added:
+            self.add_seeds(added)
+        return bool(added)
+
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
         """Replace the known members with the members that a peer has reported, ignoring unusable URLs."""
         reported = list(peers)[:PEERS_MAX]
         # The reply to every probe lists the members again. Parsing their URLs is slow, so skip it if nothing changed.
         if reported == self._reported:
             return
+        self.promote_spares(reported)
         self._reported = reported
         member_urls = {}
         for peer_id, text in reported:

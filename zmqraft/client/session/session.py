@@ -23,6 +23,9 @@ is the leader, it waits for the grace delay and starts over (PAUSED). Once it ha
 requests there (READY), until the leader times out or rejects them. A single-peer session is READY from its first
 request on, and reconnects to the same peer instead of searching. While the session is READY, `FailureDetector` decides
 on probes, polls, retransmissions and timeouts, and `UpdateOrder` decides which update is sent next.
+
+After a pass without a leader, the session also polls the *spares*, the peers that may have been added later. Polls run
+beside the search, so a spare that does not exist delays nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ import enum
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, cast
 
 from zmqraft._logging import get_logger
@@ -182,8 +185,9 @@ class ClientSession:
         idle_timeout_s: A time limit for every request, which is extended while the link makes progress.
         grace_delay_s: Delay between discovery passes while there is no leader.
         heartbeat_s: Interval of configuration requests, which keep an idle session connected. 0 disables them.
-        members_interval_s: Interval of configuration requests if heartbeats are disabled. Unlike heartbeats, these
-            requests never make an idle session connect.
+        members_interval_s: Interval of configuration requests if heartbeats are disabled. They begin once the session
+            has had a leader, or with `follow_members`. Without a leader, an idle session makes one pass per interval.
+        spares: The canonical URLs of peers that may have become members, by id.
         follows_leader: Whether to find the leader. If False, the session uses only its one seed peer.
         ids_lock: Other threads hold this lock while they add to `Request.known_ids`. None if there are no threads.
     """
@@ -198,6 +202,7 @@ class ClientSession:
         idle_timeout_s: float = math.inf,
         heartbeat_s: float = 0.0,
         members_interval_s: float = math.inf,
+        spares: Mapping[str, str] | None = None,
         follows_leader: bool = True,
         ids_lock: _Lock | None = None,
     ) -> None:
@@ -213,7 +218,9 @@ class ClientSession:
         #: Whether the leader is known to support the zmqraft extensions.
         self.is_zmqraft = False
         #: URLs to poll for a new leader while the current leader is unresponsive.
-        self.poll_urls: tuple[str, ...] = ()
+        self._polled_peers: tuple[str, ...] = ()
+        #: URLs to poll for the members while the search finds no leader.
+        self._polled_spares: tuple[str, ...] = ()
         self.counters = SessionCounters()
         #: The highest log index of a successful update.
         self.last_update_index = 0
@@ -252,9 +259,12 @@ class ClientSession:
         self._grace_delay_s = grace_delay_s
         self._idle_timeout_s = idle_timeout_s
         self._has_heartbeats = heartbeat_s > 0
-        self._peers = LeaderSearch(peers)
+        self._members_interval_s = members_interval_s
+        #: Whether the session searches for the leader even without requests, so that it learns of new members.
+        self._follows_members = False
+        self._peers = LeaderSearch(peers, (spares or {}).items())
         self._phase = _LinkPhase.IDLE
-        #: When the current probe times out (PROBING), or the pause ends (PAUSED).
+        #: When the current probe times out (PROBING), the pause ends (PAUSED), or the next pass is due (IDLE).
         self._phase_deadline = math.inf
         self._next_id = 0
         self._started_count = 0
@@ -290,6 +300,11 @@ class ClientSession:
     def peer_urls(self) -> tuple[str, ...]:
         """The URLs of the seeds and the known members. Thread-safe."""
         return self._peers.urls
+
+    @property
+    def poll_urls(self) -> tuple[str, ...]:
+        """The URLs to which the driver must send the polls."""
+        return self._polled_peers or self._polled_spares
 
     @property
     def has_keys(self) -> bool:
@@ -336,6 +351,12 @@ class ClientSession:
         """Search for the leader, if requests are waiting for that."""
         self.may_connect = True
         self.tick(now)
+
+    def follow_members(self, now: float) -> None:
+        """Keep the list of members up to date from now on, even if there is never a request."""
+        self._follows_members = True
+        if self._phase is _LinkPhase.IDLE:
+            self._become_idle(now)
 
     def cancel(self, request: Request) -> bool:
         """Cancel a request without calling its sink. Return False if it has already finished.
@@ -409,7 +430,7 @@ class ClientSession:
         # The peer responds, so any earlier problem is over, and polling for another leader stops.
         self.problem = None
         self.has_response = True
-        self.poll_urls = ()
+        self._polled_peers = ()
         latency_s = now - request.touched_at
         self.detector.on_message(latency_s, now)
         try:
@@ -470,9 +491,19 @@ class ClientSession:
         except RemoteProtocolError:
             self.counters.malformed_replies += 1
             return
+        if self._polled_spares:
+            self._on_spare_reply(info, now)
+            return
         if not self.is_other_cluster(info):
             self.follow(info.leader_id, info.peers, now)
         self.detector.on_poll_reply(now)
+
+    def _on_spare_reply(self, info: ClusterInfo, now: float) -> None:
+        """Search among the spares that are members. Anything may run at an unused address, so that is no problem."""
+        own_id = self.cluster_id or self._seed_cluster_id
+        is_own_cluster = own_id is None or info.cluster_id in (None, own_id)
+        if is_own_cluster and self._peers.promote_spares(info.peers):
+            self._search(now, leader_id=info.leader_id)
 
     def take_poll(self) -> list[bytes] | None:
         """Remove and return the poll to send to one of ``poll_urls``, if any."""
@@ -528,6 +559,8 @@ class ClientSession:
         elif self._phase is _LinkPhase.IDLE:
             if self._needs_leader and not self.closed:
                 self._search(now)
+            elif now >= self._phase_deadline:
+                self._refresh_members(now)
         elif now >= self._phase_deadline:
             self._end_phase(now, is_timeout=True)
 
@@ -878,12 +911,29 @@ class ClientSession:
         self._data_size_max = math.inf
         self._probe = None
         self._sequence = 0
-        self.poll_urls = ()
+        self._polled_peers = ()
         self._phase_deadline = math.inf
 
     def _disconnect(self) -> None:
         self._connect(None)
         self._phase = _LinkPhase.IDLE
+        self._polled_spares = ()
+
+    @property
+    def _needs_members(self) -> bool:
+        """Whether an idle session must search. Otherwise, every member that it knows might be replaced meanwhile."""
+        return self._follows_members and self._members_interval_s < math.inf and not self.closed
+
+    def _become_idle(self, now: float) -> None:
+        self._disconnect()
+        if self._needs_members:
+            self._phase_deadline = now + self._members_interval_s
+
+    def _refresh_members(self, now: float) -> None:
+        if self._needs_members:
+            self._search(now)
+        else:
+            self._disconnect()
 
     def _rediscover(self, now: float) -> None:
         """Search for the leader again after a timeout."""
@@ -910,13 +960,20 @@ class ClientSession:
         url = self._peers.next(leader_id)
         self._connect(url)
         if url is None:
-            self.on_search_failure(now)
-            self._phase = _LinkPhase.PAUSED
-            self._phase_deadline = now + self._grace_delay_s
-            if self.is_producer and self.is_cluster_gone:
-                self.fail_pending(HistoryLostError(_REPLACED))
+            self._end_pass(now)
         else:
             self._begin_probing(now)
+        if self._polled_spares:
+            self._queue_poll()
+
+    def _end_pass(self, now: float) -> None:
+        if self._needs_leader:
+            self.on_search_failure(now)
+        self._phase = _LinkPhase.PAUSED
+        self._phase_deadline = now + self._grace_delay_s
+        self._polled_spares = self._peers.spare_urls
+        if self.is_producer and self.is_cluster_gone:
+            self.fail_pending(HistoryLostError(_REPLACED))
 
     def _begin_probing(self, now: float) -> None:
         self._phase = _LinkPhase.PROBING
@@ -936,14 +993,16 @@ class ClientSession:
 
     def _end_phase(self, now: float, *, is_timeout: bool = False) -> None:
         """Continue the search after a pause has ended or a probe has failed, unless no leader is needed anymore."""
-        if not self._needs_leader:
-            self._disconnect()
+        is_refreshing = self._needs_members and self._phase is _LinkPhase.PROBING
+        if not self._needs_leader and not is_refreshing:
+            self._become_idle(now)
         elif self._phase is _LinkPhase.PAUSED:
             self._peers.next_pass()
             self._probe_next(now)
         elif self.url is not None:
             self._peers.on_failure(self.url, self.diagnose(), is_timeout=is_timeout)
-            self.on_search_failure(now)
+            if self._needs_leader:
+                self.on_search_failure(now)
             self._probe_next(now)
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
@@ -959,6 +1018,9 @@ class ClientSession:
             self._probe_next(now)
             return
         self.learn(info.peers)
+        if info.is_leader and self.is_producer and not self._started_count and not self._needs_leader:
+            self._become_idle(now)  # An unused producer is tied to no cluster, so a restore does not fail it.
+            return
         self.link_cluster_id = info.cluster_id
         # Only zmqraft peers send the cluster id field. Until the first commit, the field is present but empty, which
         # ``info`` does not distinguish from a missing field.
@@ -1017,6 +1079,8 @@ class ClientSession:
         """Start to use the current peer, and send it all pending requests in the order in which they were started."""
         self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
+        self._polled_spares = ()
+        self._follows_members = True
         self.detector.start(self.url, now)
         self.search_problem = None
         if not self.is_producer:  # Only a commit ends a producer's wait.
@@ -1030,6 +1094,11 @@ class ClientSession:
             else:
                 self._send_request(request, now)
 
+    def _queue_poll(self) -> None:
+        # A poll is the same message as a probe, but has a fixed id.
+        _, *frames = _Probe(self.secret).frames
+        self._poll = [_POLL_ID, *frames]
+
     def _act(self, action: Action, now: float) -> None:
         """Carry out a decision of the failure detector."""
         if action is Action.PROBE:
@@ -1038,10 +1107,8 @@ class ClientSession:
                 self.detector.await_reply(probe, now)
         elif action is Action.POLL:
             other_urls = tuple(url for url in self._peers.urls if url != self.url)
-            self.poll_urls = other_urls[:_POLLED_PEERS_MAX]
-            # A poll is the same message as a probe, but has a fixed id.
-            _, *frames = _Probe(self.secret).frames
-            self._poll = [_POLL_ID, *frames]
+            self._polled_peers = other_urls[:_POLLED_PEERS_MAX]
+            self._queue_poll()
         elif action is Action.RETRANSMIT:
             self.counters.retransmits += 1
             self._retransmit(self.detector.oldest, now)

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -261,11 +261,23 @@ class CallSession(ClientSession):
         peers: Seed peers, as pairs of id (or None) and canonical URL.
         secret: The cluster secret.
         member_id: The id of the member that this process is or may become.
+        spares: As for `ClientSession`.
     """
 
-    def __init__(self, peers: Sequence[tuple[str | None, str]], secret: bytes, member_id: str | None = None) -> None:
+    def __init__(
+        self,
+        peers: Sequence[tuple[str | None, str]],
+        secret: bytes,
+        member_id: str | None = None,
+        spares: Mapping[str, str] | None = None,
+    ) -> None:
         super().__init__(
-            peers, secret=secret, timeout=_RPC_TIMEOUT, grace_delay_s=_GRACE_DELAY, members_interval_s=_MEMBERS_INTERVAL
+            peers,
+            secret=secret,
+            timeout=_RPC_TIMEOUT,
+            grace_delay_s=_GRACE_DELAY,
+            members_interval_s=_MEMBERS_INTERVAL,
+            spares=spares,
         )
         #: Runs a function in the session's thread, from any thread. Required for `set_routing`.
         self.post: Callable[[Callable[[float], object]], None]
@@ -367,6 +379,10 @@ class CallSession(ClientSession):
     @property
     def _is_local_leader(self) -> bool:
         return self.routing is not None and self.routing.submit is not None
+
+    @property
+    def _needs_members(self) -> bool:
+        return self.routing is None and super()._needs_members
 
     def on_search_failure(self, now: float) -> None:
         # A search that began before this member was elected cannot succeed, since a member never connects to itself.

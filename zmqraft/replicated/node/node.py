@@ -128,6 +128,8 @@ class NodeConfig:
     limits: ObjectLimits = field(default_factory=ObjectLimits)
     #: The directory of `Peer.local`, whose data is only for development.
     development_dir: str | None = None
+    #: Canonical URLs of peers that may have become members, by id.
+    spares: Mapping[str, str] = field(default_factory=dict)
 
 
 class Node:
@@ -173,7 +175,7 @@ class Node:
         config = self.config
         urls = {**config.peers, **config.local_urls}
         peers: list[tuple[str | None, str]] = [*urls.items()]
-        session = CallSession(peers, config.secret, config.id)
+        session = CallSession(peers, config.secret, config.id, config.spares)
         session.local_urls = dict(config.local_urls)
         return session
 
