@@ -184,6 +184,21 @@ def test_pending_bytes_are_bounded() -> None:
         producer.close()
 
 
+def test_failed_producer_frees_its_updates_without_a_garbage_collection() -> None:
+    data = bytes(1000)
+    reference_count = sys.getrefcount(data)
+    gc.disable()
+    try:
+        producer = ZmqRaftProducer(free_url())
+        producer.send(data)
+        with contextlib.suppress(ProducerError):
+            producer.close(timeout=0.01)
+        del producer
+        wait_for(lambda: sys.getrefcount(data) == reference_count, "the release of the data")
+    finally:
+        gc.enable()
+
+
 def test_waits_for_disk_space_with_one_warning(clients: Clients, scripted: FakePeers, warnings: Warnings) -> None:
     async def scenario() -> None:
         scripted["1"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, None, "no space")]

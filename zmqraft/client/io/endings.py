@@ -58,7 +58,10 @@ async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | N
     if failure is None:
         return
     if error is None or _means_success(error):
-        raise failure
+        try:
+            raise failure
+        finally:
+            del failure  # A reference cycle through the traceback would keep the failed updates.
     if _means_success(reason):
         raise SystemExit(str(failure)) from failure  # `asyncio.run` would only log any other exception.
     if str(error) != str(failure):

@@ -77,6 +77,10 @@ class _Batch:
         self._pipeline.replace(self, parts)
         return requests
 
+    def release(self) -> None:
+        """Break the reference cycle with the request, which would keep the data until a full garbage collection."""
+        del self.request
+
     def to_resend(self) -> Sequence[Update]:
         """Return the updates, with the ids that a peer may have seen."""
         is_transmitted = self.request.known_ids is None
@@ -212,6 +216,7 @@ class Pipeline:
         """Put single updates in the place of their batch."""
         position = self._batches.index(batch)
         self._batches[position : position + 1] = parts
+        batch.release()
 
     def on_error(self, batch: _Batch) -> None:
         """Stop sending. The earlier updates continue, so that the failed one is the first that is unconfirmed."""
@@ -259,7 +264,7 @@ class Pipeline:
             self.last_index = max(self.last_index, batch.last_index)
             self._started_count -= len(batch.updates)
             self._started_size -= batch.size
-            del batch.request  # A reference cycle would keep the data in memory.
+            batch.release()
 
     def _start_queued(self, queued: dict[int, Update | None], now: float) -> None:
         """Start the updates before the first waiting task, and remove them from ``queued``, a copy of the queue."""
@@ -314,7 +319,10 @@ class Pipeline:
             self.failure.__cause__ = cause
             _log.warning("%s", str(self.failure))
         while self._batches:
-            self._session.cancel(self._batches.pop().request)
+            batch = self._batches.pop()
+            self._session.cancel(batch.request)
+            batch.release()
+        self._requester.driver.on_end = lambda _: None  # A reference cycle would keep `failure` and its updates.
         self.is_ended = True
         for waiters in (self.senders, self.flushers, self.closers):
             _wake(waiters, [*waiters.copy()])
