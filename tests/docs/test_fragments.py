@@ -6,7 +6,6 @@ import ast
 import asyncio
 import re
 import shutil
-from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +18,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue, Peer
-from zmqraft.errors import ProducerError
+from zmqraft.errors import RequestTimeoutError
 from zmqraft.testing import LocalCluster, MemoryPeer, check_state_machine
 
 
@@ -107,7 +106,7 @@ def test_constructors_with_keys() -> None:
 
 def test_word_counter_variants() -> None:
     program, validation, generator, _ = blocks("log-layer")
-    _, _, producer, _, messages = blocks("log-clients")
+    _, _, producer, *_, messages = blocks("log-clients")
     names = run(program + validation + generator + messages)
 
     class Words(names["VersionedWords"]):
@@ -130,7 +129,7 @@ def test_continuing_after_a_producer_error() -> None:
     # With this capacity, some updates are unconfirmed, and the others are never accepted.
     deliver = run(block.replace("timeout=timeout", "timeout=timeout, in_flight_max=4"))["deliver"]
     events = [b"%d" % number for number in range(10)]
-    outbox = deque((None, event) for event in events)
+    outbox = [(None, event) for event in events]
     with LocalCluster(size=2) as cluster:
         client = cluster.client()
         index = client.request_update(b"first")
@@ -138,7 +137,7 @@ def test_continuing_after_a_producer_error() -> None:
         cluster.crash(follower_id)
 
         def has_failed_after_appending() -> bool:
-            with pytest.raises(ProducerError):
+            with pytest.raises(RequestTimeoutError):
                 deliver(cluster.config, outbox, timeout=0.1)
             return client.request_log_info().last_index > index
 

@@ -10,6 +10,7 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import textwrap
 import time
 from collections import Counter
 from pathlib import Path
@@ -213,6 +214,9 @@ def blocks(language: str) -> list[str]:
 def test_guide_shows_the_example() -> None:
     files = [(EXAMPLE / name).read_text(encoding="utf-8") for name in ("cluster.yaml", "producer.py", "consumer.py")]
     assert blocks("yaml") + blocks("python")[:2] == files
+    relay, transaction = blocks("python")[3:5]
+    assert relay == (EXAMPLE / "relay.py").read_text(encoding="utf-8")
+    assert textwrap.indent(transaction, 8 * " ") in (EXAMPLE / "orders.py").read_text(encoding="utf-8")
 
 
 def test_commands_of_the_guide(tmp_path: Path) -> None:
@@ -251,7 +255,7 @@ def test_consumer_refuses_a_recreated_cluster(tmp_path: Path) -> None:
 
 def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
     names: dict[str, Any] = {}
-    exec(blocks("python")[2], names)
+    exec(blocks("python")[5], names)
     with LocalCluster(size=1, settings={"data": {"compact": {"keepBytes": 0, "discard": True}}}) as cluster:
         client = cluster.client()
         client.request_update(b"discarded")
@@ -277,4 +281,4 @@ def test_uses_of_the_read_index() -> None:
 
 
 def test_local_cluster_of_the_guide() -> None:
-    exec(blocks("python")[3], {})
+    exec(blocks("python")[6], {})
