@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.waiting import TimeSlice, run
+from zmqraft.client.io.waiting import TimeSlice, next_item
 from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
 from zmqraft.replicated import messages
 from zmqraft.replicated.caller.call_queue import Call
@@ -187,9 +187,32 @@ class _ChangeFeed:
         self._is_reading = False
         self._process_id = os.getpid()
         self._time_slice = TimeSlice()
+        self._is_closed = False
+        # The signal for which the reader waits, or has last waited.
+        self._signal: Signal | None = None
+
+    def close(self) -> None:
+        """Make `read` raise StopAsyncIteration. The request stays in flight, because other watches may share it."""
+        self._is_closed = True
+        if self._signal is not None:
+            self._signal.set()
+
+    def _stop_if_closed(self) -> None:
+        if self._is_closed:
+            raise StopAsyncIteration
+
+    async def _wait(self, signal: Signal, deadline: float) -> bool:
+        """Like `Signal.wait`, but `close` interrupts it."""
+        # Store the signal before the check, so that a `close` in another thread cannot be missed.
+        self._signal = signal
+        self._stop_if_closed()
+        was_set = await signal.wait(deadline)
+        self._stop_if_closed()
+        return was_set
 
     async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
         """Return the next change, and wait for it if necessary. ``is_blocking`` is false for ``async for``."""
+        self._stop_if_closed()
         channel = self._channel
         channel.check()
         channel.check_statement("for", is_blocking=is_blocking)
@@ -213,6 +236,7 @@ class _ChangeFeed:
                     raise self._timeout_error()
         finally:
             self._is_reading = False
+        self._stop_if_closed()
         return self._pop_change()
 
     def _pop_change(self) -> Change[Any, Any]:
@@ -309,9 +333,9 @@ class _ChangeFeed:
                 raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
             if not is_declared:
                 raise CommandError(f"cannot watch {space}: the cluster has no such Table; check the names")
-            # Sleep, by waiting for a signal that nobody sets.
+            # Sleep, by waiting for a signal that only `close` sets.
             driver = self._channel.driver
-            await driver.new_signal().wait(min(driver.now() + _RETRY_DELAY, deadline))
+            await self._wait(driver.new_signal(), min(driver.now() + _RETRY_DELAY, deadline))
         elif self._is_resuming:
             self._rest = None
         else:
@@ -332,7 +356,7 @@ class _ChangeFeed:
                 signal = channel.driver.new_signal()
                 reply.signals.append(signal)
                 while reply.outcome is None:
-                    was_set = await signal.wait(deadline)
+                    was_set = await self._wait(signal, deadline)
                     has_timed_out = not was_set and channel.driver.now() >= deadline
                     if has_timed_out and reply.outcome is None:
                         raise self._timeout_error()
@@ -380,10 +404,10 @@ class _ChangeFeed:
 
 
 class Watch(Generic[_K, _V]):
-    """An endless iterator over the `Change` objects of a table, as returned by `Peer.watch`.
+    """An iterator over the `Change` objects of a table, as returned by `Peer.watch`.
 
     Use ``for`` with a blocking peer or client, and ``async for`` with one from `zmqraft.asyncio`. The watch begins when
-    the first change is requested, and needs no closing. After a timeout or a cancellation, it can be iterated further.
+    the first change is requested, and ends with `close`. After a timeout or a cancellation, it can be iterated further.
 
     The iteration raises these errors:
 
@@ -416,11 +440,19 @@ class Watch(Generic[_K, _V]):
         """
         return Watch(self._cursor, lambda change: function(self._convert(change)))
 
+    def close(self) -> None:
+        """End the iteration without an error, even if its reader is waiting for a change.
+
+        Any thread or task can call this, also repeatedly. It does not block, and is not a coroutine. `revision` remains
+        valid for resuming. A watch that nobody reads any more needs no closing.
+        """
+        self._cursor.close()
+
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Change[_K, _V]:
-        return self._convert(run(self._cursor.read(is_blocking=True)))
+        return self._convert(next_item(self._cursor.read(is_blocking=True)))
 
     def __aiter__(self) -> Self:
         return self

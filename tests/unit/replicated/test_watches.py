@@ -589,3 +589,25 @@ def test_watches_of_a_key_in_debt_wait_while_others_continue(cluster: WatchedLog
     cluster.now = cluster._wake_at
     cluster.run()
     assert served == [other, READER]
+
+
+def test_closed_watch_ends_and_can_be_resumed(cluster: WatchedLog) -> None:
+    watch = cluster.watch("", cluster.revision)
+    cluster.write({"a": 1})
+    cluster.write({"a": 2})
+    assert next(watch).value == 1
+    watch.close()
+    watch.close()
+    assert [*watch] == []
+    assert next(cluster.watch("", watch.revision)).value == 2
+
+
+def test_close_does_not_affect_watch_with_same_request(cluster: WatchedLog) -> None:
+    closed, other = (cluster.watch(timeout=0.001) for _ in range(2))
+    drain(closed)
+    drain(other)
+    assert len(cluster._pending) == 1
+    closed.close()
+    cluster.write({"a": 1})
+    cluster.now += WATCH_WAIT
+    assert next(other).value == 1

@@ -13,6 +13,7 @@ import pytest
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import EmbeddedCluster, Item, Shop
+from support.local_cluster import wait_for
 from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch, command
 
 KINDS = ("peer", "observer", "client")
@@ -75,6 +76,35 @@ def test_asyncio_watch_survives_cancellation(single: EmbeddedCluster, kind: str)
 
     if kind != "peer":
         single.start(KeyValue)
+    asyncio.run(scenario())
+
+
+def test_close_stops_reader_in_another_thread_during_outage(single: EmbeddedCluster) -> None:
+    with ThreadPoolExecutor() as pool, single.client() as client:
+        watch = KeyValue.watch(client)
+        reader = pool.submit(take, watch, 1)
+        wait_for(lambda: watch._cursor._reply and watch._cursor._reply.signals, "a waiting reader")
+        watch.close()
+        assert reader.result(WAIT_TIMEOUT_S) == []
+    assert [*watch] == []
+
+
+@pytest.mark.parametrize("closer", ["task", "thread"])
+def test_close_stops_asyncio_reader(single: EmbeddedCluster, closer: str) -> None:
+    async def scenario() -> None:
+        async with zmqraft.asyncio.Client(single.urls, **single.options()) as client:
+            await client.apply(KeyValue.put, "a", 1)
+            watch = KeyValue.watch(client)
+            await anext(watch)
+            reader = asyncio.ensure_future(anext(watch, None))
+            await asyncio.sleep(0)
+            if closer == "task":
+                watch.close()
+            else:
+                await asyncio.to_thread(watch.close)
+            assert await asyncio.wait_for(reader, WAIT_TIMEOUT_S) is None
+
+    single.start(KeyValue)
     asyncio.run(scenario())
 
 
