@@ -14,15 +14,13 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.config.settings import Settings
-from zmqraft.errors import CommandError, OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
+from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 
 #: The exit status if a key does not exist, or does not have the expected revision.
 _STATUS_NO_MATCH = 1
-#: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
-_PAGE_LENGTH = 100
 #: The number of keys that ``delete --prefix`` deletes per transaction.
 _DELETE_COUNT = 1000
 
@@ -155,19 +153,11 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
     Lines are sorted by key and tab-separated.
     """
     output = Output()
-    limit = _PAGE_LENGTH
     # The key at which the next page starts. `KeyValue.scan` returns None after the last page.
     start: str | None = ""
     with _client(cluster, path) as client:
         while start is not None:
-            try:
-                items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=limit)
-            except (CommandError, ValueError):
-                # The page may be too large for one result, so retry with fewer keys.
-                limit //= 4
-                if limit == 0:
-                    raise
-                continue
+            items, start, _ = client.query(KeyValue.scan, prefix, start=start)
             for key, value, revision in items:
                 if as_json:
                     output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})

@@ -60,6 +60,12 @@ def checked_range(items: Items, keys: KeyRange) -> KeyRange:
     return keys
 
 
+def stored_size(table: Table[Any, Any], key: Any) -> int:
+    """Return the size of an encoded key and its record, in bytes, without the changes of a running command."""
+    encoded = simple_key(key) or encode_key(key)
+    return len(encoded) + len(table._items.space.get(encoded) or b"")
+
+
 def _range(table: Table[Any, Any], keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
     items = table._items

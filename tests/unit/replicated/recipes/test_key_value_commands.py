@@ -215,3 +215,23 @@ def test_initial_value_has_a_revision() -> None:
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    ("count", "key_length", "value"),
+    [(450, 3, "x" * 20_000), (3, 3, "x" * 3_000_000), (150, 60_000, 1), (11, 3, [0] * 100_000), (26, 3, [()] * 10_000)],
+    ids=["values", "values larger than a page", "keys", "items", "containers"],
+)
+def test_scan_ends_page_by_size(peer: InlinePeer, kv: KeyValue, count: int, key_length: int, value: object) -> None:
+    keys = [str(number).zfill(key_length) for number in range(count)]
+    for key in keys:
+        peer.apply(kv.put, key, value)
+    client = peer.client()
+    found = []
+    start: str | None = ""
+    while start is not None:
+        page = client.query(KeyValue.scan, start=start, limit=500)
+        assert page.items
+        found += [item.key for item in page.items]
+        start = page.next_key
+    assert found == keys
