@@ -252,7 +252,9 @@ def _jobs(cluster: GoldenCluster) -> None:
     client.apply(JobQueue._give_back, SLOW_WORKER, True)
     client.apply(JobQueue.put, "slow", timeout=30, backoff=2.5)
     client.apply(JobQueue.take, SLOW_WORKER, label="slow", skip_undecodable=True)
-    client.apply(JobQueue.put, "ready")
+    ready = client.apply(JobQueue.put, "ready", attempts=2, backoff=0)
+    client.apply(JobQueue.take, HOLDER, skip_undecodable=True)
+    client.apply(JobQueue.done, HOLDER, ready, "worker lost")  # This makes it a suspect.
     client.apply(JobQueue.put, "delayed", delay=60)
     client.query(JobQueue.counts)
     client.query(JobQueue.dead_letters)

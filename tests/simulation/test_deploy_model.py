@@ -133,6 +133,8 @@ class ModelJob:
     attempts: int = 0
     lease: object = None
     started_at: int = 0
+    #: Whether the job has lost its worker, and only its last attempt remains.
+    is_suspect: bool = False
 
     def start(self, lease: object, now: int) -> None:
         self.state = "running"
@@ -145,7 +147,8 @@ class ModelJob:
         self.attempts -= 1
         self.lease = None
 
-    def fail(self, now: int) -> None:
+    def fail(self, now: int, *, has_lost_worker: bool = False) -> None:
+        self.is_suspect = has_lost_worker and self.attempts + 1 == self.attempts_max
         self.state = "dead" if self.attempts >= self.attempts_max else "waiting"
         self.ready_at = now + self.backoff * 2 ** (self.attempts - 1)
         self.lease = None
@@ -200,6 +203,7 @@ class Run:
         self.orders: dict[str, Any] = {}
         self.recent: list[Any] = []
         self.jobs: dict[int, ModelJob] = {}
+        self.suspects: list[int] = []
         self.keys: dict[str, ModelKey] = {}
         self.timers: dict[int, ModelTimer] = {}
         self.leases: list[int] = []
@@ -469,7 +473,11 @@ class Run:
 
     def ready_jobs(self) -> list[int]:
         ready = [job_id for job_id, job in self.jobs.items() if job.state == "waiting" and job.ready_at <= self.now]
-        return sorted(ready, key=lambda job_id: (self.jobs[job_id].ready_at, job_id))
+        ready.sort(key=lambda job_id: (self.jobs[job_id].ready_at, job_id))
+        # jobs.md: jobs that have lost their worker take their last attempt one at a time.
+        candidates = dict.fromkeys(self.suspects + ready)
+        self.suspects = [job_id for job_id in candidates if job_id in self.jobs and self.jobs[job_id].is_suspect]
+        return [job_id for job_id in ready if job_id not in self.suspects[1:]]
 
     def can_decode(self, job_id: int) -> bool:
         return not is_gift(self.jobs[job_id].value) or (self.caller.has_gift and self.release.has_gift)
@@ -646,7 +654,7 @@ class Run:
         for job in self.jobs.values():
             if job.lease in self.ended_leases:
                 self.events["job lost its lease"] += 1
-                job.fail(before)
+                job.fail(before, has_lost_worker=True)
             elif job.state == "running" and job.timeout is not None and job.started_at + job.timeout <= self.now:
                 self.events["job timed out"] += 1
                 job.fail(max(before, job.started_at + job.timeout))

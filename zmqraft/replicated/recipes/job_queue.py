@@ -5,6 +5,9 @@ those commands. A worker holds a *lease*, which ends if the worker dies, and the
 
 A *dead letter* is a job that has no attempts left. If a worker cannot decode the payload of a job, for example during a
 deploy, it *sets the job aside*: the job keeps its attempts, and waits in a separate table for a worker that can.
+
+A job that kills its process also fails the other jobs in that process, and they would meet again in every retry. So a
+job that has lost its worker and has one attempt left is a *suspect*, and only one suspect runs at a time.
 """
 
 from __future__ import annotations
@@ -85,6 +88,10 @@ _TRACEBACK_COUNT: Final = 1000
 _DETAILS_USAGE_MAX: Final = 0.8
 #: The maximum number of characters that are stored of the type of an exception.
 _ERROR_TYPE_LENGTH: Final = 30
+#: The type of the error of an attempt whose lease has ended.
+_WORKER_LOST: Final = "worker lost"
+#: Seconds for which a suspect is delayed at a time. The end of the previous suspect cuts the delay short.
+_SUSPECT_DELAY: Final = 60
 #: The number of delayed jobs that become ready in one transaction.
 _ENQUEUE_COUNT_MAX: Final = 100
 #: Seconds after which an idle worker calls `take` again. An earlier call that has timed out may have taken a job for
@@ -164,6 +171,8 @@ class JobQueue(Replicated, Generic[_T]):
         self._ready: Table[tuple[int, int], None] = Table()
         #: The jobs that are set aside, because a worker could not decode them.
         self._undecodable: Table[tuple[int, int], None] = Table()
+        #: When each suspect became due, by job id, in the order in which they run. All but the first are delayed.
+        self._suspects: Table[int, int] = Table()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
         #: The timer for the first delayed job. With a timer for each job, the state would grow whenever a backlog of
@@ -309,6 +318,7 @@ class JobQueue(Replicated, Generic[_T]):
         if held_id != job_id:
             return False
         job = self._withdraw(job_id)
+        self._discard_suspect(job_id)
         self._tracebacks.pop(job_id, None)
         if error is None:
             del self._jobs[job_id], self._payloads[job_id]
@@ -368,6 +378,7 @@ class JobQueue(Replicated, Generic[_T]):
         if not self._is_idle(job_id):
             return False
         job = self._withdraw(job_id)
+        self._discard_suspect(job_id)
         job.attempts = 0
         self._schedule(job_id, delay=0)
         return True
@@ -385,6 +396,7 @@ class JobQueue(Replicated, Generic[_T]):
         if not self._is_idle(job_id):
             return False
         self._withdraw(job_id)
+        self._discard_suspect(job_id)
         self._tracebacks.pop(job_id, None)
         del self._jobs[job_id], self._payloads[job_id]
         return True
@@ -408,7 +420,7 @@ class JobQueue(Replicated, Generic[_T]):
         return Job(job_id, self._payloads[job_id], job.attempts, job.error, self._tracebacks.get(job_id))
 
     def _withdraw(self, job_id: int) -> JobRecord:
-        """Take a job out of its current state, so that it is only in `_jobs`, and has no timer."""
+        """Take a job out of its current state, so that it is only in `_jobs` and maybe `_suspects`, with no timer."""
         if job_id in self._dead:
             self._jobs[job_id] = self._dead.pop(job_id)
         job = self._jobs[job_id]
@@ -447,7 +459,7 @@ class JobQueue(Replicated, Generic[_T]):
         job.started_us = steady_time_us(self)
         job.lease = lease
         job.worker = str(label)[:_LABEL_LENGTH]
-        error = "worker lost: it has died, lost its lease, or left its loop during the job"
+        error = f"{_WORKER_LOST}: it has died, lost its lease, or left its loop during the job"
         on_lease_end = self.call_on_lease_end(lease, self.done, lease, job_id, error)
         self._running[lease] = (job_id, on_lease_end)
         if job.timeout is not None:
@@ -533,8 +545,39 @@ class JobQueue(Replicated, Generic[_T]):
             self._delayed[job.ready_us, job_id] = None
             self._reset_timer()
         else:
-            job.state = "ready"
-            self._ready[job.ready_us, job_id] = None
+            self._enqueue(job_id)
+
+    def _enqueue(self, job_id: int) -> None:
+        """Make a job that is due ready, unless it is a suspect that must wait for another one."""
+        job = self._jobs[job_id]
+        if _is_suspect(job):
+            # A suspect keeps its place in the queue, so that each one does not wait for the whole backlog again.
+            job.ready_us = self._suspects.setdefault(job_id, job.ready_us)
+            if job_id != self._first_suspect():
+                self._schedule(job_id, _SUSPECT_DELAY)
+                return
+        job.state = "ready"
+        self._ready[job.ready_us, job_id] = None
+
+    def _first_suspect(self) -> int | None:
+        """Return the id of the suspect whose turn it is, or None."""
+        while self._suspects:
+            job_id = next(iter(self._suspects))
+            if job_id in self._jobs and _is_suspect(self._jobs[job_id]):
+                return job_id
+            # A leader whose zmqraft ignores `_suspects` has ended the job, as during a rolling upgrade.
+            del self._suspects[job_id]
+        return None
+
+    def _discard_suspect(self, job_id: int) -> None:
+        """Remove a job from `_suspects` if it is there. If it was its turn, make the next suspect ready."""
+        if job_id not in self._suspects:
+            return
+        del self._suspects[job_id]
+        next_id = self._first_suspect()
+        if next_id is not None and self._jobs[next_id].state == "delayed":
+            self._withdraw(next_id)
+            self._enqueue(next_id)
 
     def _reset_timer(self) -> None:
         """Cancel the timer of the sweep, and set a new one for the first delayed job, if there is any."""
@@ -548,13 +591,18 @@ class JobQueue(Replicated, Generic[_T]):
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def _zmqraft_sweep(self) -> None:
-        """Move the jobs that are due from `_delayed` to `_ready`."""
+        """Enqueue the jobs in `_delayed` that are due."""
         due = self._delayed.range(stop=(steady_time_us(self) + 1,))
         for (ready_us, job_id), _ in islice(due, _ENQUEUE_COUNT_MAX):
             del self._delayed[ready_us, job_id]
-            self._jobs[job_id].state = "ready"
-            self._ready[ready_us, job_id] = None
+            self._enqueue(job_id)
         self._reset_timer()
+
+
+def _is_suspect(job: JobRecord) -> bool:
+    # `JobQueue.retry` resets the attempts, but keeps the error.
+    has_lost_worker = job.attempts > 0 and (job.error or "").startswith(_WORKER_LOST)
+    return has_lost_worker and job.attempts + 1 == job.attempts_max
 
 
 def _first_id(*tables: Table[tuple[int, int], None]) -> int | None:

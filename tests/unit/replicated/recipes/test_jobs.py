@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -221,3 +222,67 @@ def test_call_of_a_missing_object_fails_its_job(peer: InlinePeer, jobs: JobQueue
         with job:
             peer.client().apply(KeyValue.put, "tea", 12)
     assert "SchemaError" in jobs.dead_letters()[0].error
+
+
+def run_together(peer: InlinePeer, jobs: JobQueue) -> list[Any]:
+    """Run all ready jobs in one process, which the job "bad" kills, and return their payloads."""
+    with ExitStack() as process:
+        leases = [process.enter_context(peer.lease(ttl=600)) for _ in range(jobs.counts()["ready"])]
+        taken = {lease.id: peer.apply(jobs.take, lease.id) for lease in leases}
+        payloads = [job.payload for job in taken.values()]
+        if "bad" not in payloads:
+            for lease_id, job in taken.items():
+                peer.apply(jobs.done, lease_id, job.id)
+    peer.pass_time(10)
+    return payloads
+
+
+@pytest.mark.parametrize("backoff", [0, 1])
+@pytest.mark.parametrize("attempts", [2, 5])
+def test_crashing_job_is_the_only_dead_letter(peer: InlinePeer, jobs: JobQueue, attempts: int, backoff: int) -> None:
+    for payload in ("a", "bad", "c"):
+        peer.apply(jobs.put, payload, attempts=attempts, backoff=backoff)
+    counts = [len(run_together(peer, jobs)) for _ in range(attempts + 2)]
+    assert [(job.payload, job.attempts) for job in jobs.dead_letters()] == [("bad", attempts)]
+    assert counts == [3] * (attempts - 1) + [1, 1, 1]
+    assert jobs.counts() == IDLE | {"dead": 1}
+
+
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+@pytest.mark.parametrize("index", range(3))
+def test_suspects_can_be_cancelled_and_retried(peer: InlinePeer, jobs: JobQueue, action: str, index: int) -> None:
+    ids = [peer.apply(jobs.put, "bad", attempts=2) for _ in range(3)]
+    run_together(peer, jobs)
+    peer.pass_time(2 * job_queue._SUSPECT_DELAY)
+    assert jobs.counts() == IDLE | {"ready": 1, "delayed": 2}
+    assert peer.apply(getattr(jobs, action), ids[index])
+    ready = 2 if action == "retry" else 1
+    assert jobs.counts() == IDLE | {"ready": ready, "delayed": 1}
+    assert len(drain(jobs, peer)) == ready + 1
+    assert jobs.counts() == IDLE
+
+
+def test_hanging_suspect_delays_only_suspects_until_its_timeout(peer: InlinePeer, jobs: JobQueue) -> None:
+    for _ in range(2):
+        peer.apply(jobs.put, "bad", attempts=2, timeout=30)
+    run_together(peer, jobs)
+    with peer.lease(ttl=600) as lease:
+        peer.apply(jobs.take, lease.id)
+        peer.apply(jobs._give_back, lease.id, False)
+        peer.apply(jobs.take, lease.id)
+        peer.apply(jobs.put, "other", attempts=2, backoff=0)
+        assert drain(jobs, peer, ValueError()) == [("other", 1), ("other", 2)]
+        peer.pass_time(30)
+        assert drain(jobs, peer) == [("bad", 2)]
+
+
+def test_suspects_continue_after_a_leader_that_ignores_them(peer: InlinePeer, jobs: JobQueue) -> None:
+    for _ in range(3):
+        peer.apply(jobs.put, "bad", attempts=2)
+    run_together(peer, jobs)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(JobQueue, "_discard_suspect", lambda *_: None)
+        assert len(drain(jobs, peer)) == 1
+    peer.pass_time(job_queue._SUSPECT_DELAY)
+    assert len(drain(jobs, peer)) == 2
+    assert not jobs._suspects
