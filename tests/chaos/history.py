@@ -17,6 +17,7 @@ from typing import Any
 from simulator.histories import HistoryError, Operation, check_key_values, check_log
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated.store.entries import decode
+from zmqraft.replicated.store.gaps import JUMP
 
 #: Ends the name of the client in an operation that has used ``peer.query``.
 THROUGH_PEER = " through a peer"
@@ -73,7 +74,8 @@ def check_store(history: Iterable[Operation], entries: Sequence[LogEntry]) -> No
 
     The index of an operation is its revision.
     """
-    operations, ids = list(history), _writes_by_revision(entries)
+    start, ids = _writes_by_revision(entries)
+    operations = [dataclasses.replace(each, index=each.index - start) if each.index else each for each in history]
     # A swap that has failed must not be in the log, so it is left out, like a write that was never sent.
     check_log([each for each in operations if each.request_id and each.result is not False], ids)
     logged = set(ids)
@@ -81,18 +83,22 @@ def check_store(history: Iterable[Operation], entries: Sequence[LogEntry]) -> No
     check_key_values(each for each in operations if each.is_done or each.request_id in logged)
 
 
-def _writes_by_revision(entries: Sequence[LogEntry]) -> list[bytes | None]:
-    """Return the request id of the write at each revision from 1 on, or None if it wrote no value."""
+def _writes_by_revision(entries: Sequence[LogEntry]) -> tuple[int, list[bytes | None]]:
+    """Return the cluster's initial revision, and the request id of each later one, or None if it wrote no value."""
+    start = 0
     ids: list[bytes | None] = []
     for entry in entries:
         for revision, _, name, writes in decode(entry.data)[1] if entry.is_state else ():
             if not revision:
                 continue
-            if revision <= len(ids):
-                raise HistoryError(f"entry {entry.index} has revision {revision}, after revision {len(ids)}")
+            if name == JUMP and not start and not ids:
+                start = revision
+                continue
+            if revision <= start + len(ids):
+                raise HistoryError(f"entry {entry.index} has revision {revision}, after revision {start + len(ids)}")
             values = [value for _, _, data in writes if isinstance(data, bytes) for value in _VALUE.findall(data)]
             if len(values) != (name == "KeyValue.put"):
                 raise HistoryError(f"revision {revision}, {name}, has written {len(values)} values")
-            ids += [None] * (revision - 1 - len(ids))
+            ids += [None] * (revision - start - 1 - len(ids))
             ids.append(bytes.fromhex(values[0].decode()) if values else None)
-    return ids
+    return start, ids

@@ -62,6 +62,12 @@ def test_accepts_bookkeeping_and_revisions_without_writes() -> None:
     )
 
 
+def test_counts_revisions_from_start_of_cluster() -> None:
+    start = 10**15
+    written = transaction(2, start + 1, "KeyValue.put", value_of(request_id(1)).encode())
+    check_store([put(1, "a", 1, 2, start + 1)], [transaction(1, start, "#jump", b""), written])
+
+
 def test_updates_occur_once() -> None:
     update, entry = Operation("writer", request_id(1), (), 1, 2, 1), LogEntry(1, 1, EntryType.STATE, request_id(1), b"")
     check_updates([update], [entry])

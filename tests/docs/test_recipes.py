@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -191,10 +192,20 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     assert cluster.python("crashing", "orders_to_sqlite.py").wait(WAIT_TIMEOUT_S) == 2
     assert written()
     write(cluster, "orders_to_sqlite.py")
-    cluster.python("consumer", "orders_to_sqlite.py")
+    consumer = cluster.python("consumer", "orders_to_sqlite.py")
     order(expected[3:])
     wait_for(lambda: len(written()) >= len(expected), "all orders")
     assert written() == expected
+
+    # The database outlives the cluster, and must not take the orders of a recreated one for duplicates.
+    for process in (consumer, *shops):
+        process.close()
+    shutil.rmtree(cluster.directory / "orders")
+    shops = [cluster.python(f"new-{peer}", "orders_to_sqlite.py", peer) for peer in PEERS]
+    cluster.python("new-consumer", "orders_to_sqlite.py")
+    later = [f"second order {number}" for number in range(6)]
+    order(later)
+    wait_for(lambda: written() == expected + later, "the orders of the recreated cluster")
 
 
 @pytest.mark.parametrize("name", ["counter.py", "visits_pysyncobj.py", "visits.py"])

@@ -94,7 +94,7 @@ def state_before(steps: Iterator[ReplayedEntry], revision: int | None) -> Store:
     for before, transactions, store in steps:
         if revision is not None and revision <= store.revision:
             if gaps.is_skipped(store, revision):
-                raise ZmqRaftError(f"revision {revision} was skipped by a restore or a recovery; is it a typo?")
+                raise ZmqRaftError(f"revision {revision} was skipped, so no transaction has it; is it a typo?")
             # This entry contains the revision. Apply only the transactions that precede it.
             spaces = before.spaces.copy()
             last = before.revision

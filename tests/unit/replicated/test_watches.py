@@ -17,7 +17,6 @@ import pytest
 
 from support.logs import batch_of, make_entry
 from zmqraft import Change, CommandError, DecodeError, HistoryLostError, KeyValue, Watch
-from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
@@ -402,8 +401,7 @@ def test_refuses_revision_that_a_recovery_has_skipped(cluster: WatchedLog) -> No
     kept, lost = cluster.write({"a": 0}), cluster.write({"a": "lost"})
     cluster.recover(kept)
     position, store = cluster.states[-1]
-    jump = gaps.jump(store, store.term + RECOVERY_TERM_MARGIN, 0)
-    assert jump is not None
+    jump = gaps.jump(store, 0)
     cluster.states[-1] = State(position, store._replace(spaces=jump.spaces, revision=jump.revision))
     cluster.write({"a": "new"})
     for revision in (kept, jump.revision):

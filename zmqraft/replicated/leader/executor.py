@@ -252,11 +252,7 @@ class Executor:
         # A new leader may not know the cluster time until other members have reported their clocks.
         while not self._round.read_clock(now := services.now()):
             yield now + _TICK_MIN
-        # After a restore, skip the revisions that the old cluster may have used. Revisions serve as fencing tokens, so
-        # they must never be issued twice.
-        jump = gaps.jump(self._round.store, self._term, self._round.time_us + self._clock.pending_leap_us)
-        if jump is not None:
-            self._round.add_writes(jump, name=gaps.JUMP)
+        self._maybe_jump()
         self._migrator.announce(services.peer_id, services.manifest)
         while True:
             now = services.now()
@@ -275,6 +271,14 @@ class Executor:
                 continue
             if not self.inbox and not self._migrator.running:
                 yield self._idle_until(now)
+
+    def _maybe_jump(self) -> None:
+        """Skip the revisions that an earlier cluster may have used; see `gaps`."""
+        store = self._round.store
+        is_new = store.revision == 0 and self._services.starts_with_jump
+        if is_new or gaps.is_recovered(store, self._term):
+            time_us = self._round.time_us + self._clock.pending_leap_us
+            self._round.add_writes(gaps.jump(store, time_us), name=gaps.JUMP)
 
     def _run_round(self, now: float) -> Steps[None]:
         """Run one round, which proposes at most one entry."""

@@ -55,6 +55,8 @@ class Services:
     #: other times here, that time is in microseconds. The function may advance the wall clock up to that time, and
     #: returns whether it did.
     skip_idle_time: Callable[[float], bool] | None = None
+    #: Whether a new cluster skips revisions; see `gaps`. A test peer counts from 1, so that tests are reproducible.
+    starts_with_jump: bool = False
 
 
 class CallRejection(NamedTuple):

@@ -226,7 +226,7 @@ class JobQueue(Replicated, Generic[_T]):
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
         if timeout is not None and not microseconds("timeout", timeout):
             raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
-        # Base the id on the revision, because revisions never repeat, not even after a restore from a backup. One
+        # Base the id on the revision, because revisions never repeat, not even in a restored or recreated cluster. One
         # transaction can add several jobs, so the id must also exceed the previous one.
         job_id = max(self._last_id + 1, self.revision)
         self._last_id = job_id

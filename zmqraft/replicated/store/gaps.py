@@ -1,8 +1,10 @@
-"""The revisions that are skipped after a recovery or a restore, because the lost history may have used them.
+"""The revisions that a new, recovered or restored cluster skips, because a lost history may have used them.
 
-Revisions are fencing tokens, so they must never repeat. A recovery and a restore both raise the term by
-`RECOVERY_TERM_MARGIN`, and the store knows the term of its latest entry. So the leader that writes the next entry
-notices the large difference. It then *jumps*: it continues at a much higher revision, and records the gap.
+Applications store revisions outside the cluster, as ids and fencing tokens, so they must never repeat. A leader that
+cannot know which ones were used *jumps*: it continues at a much higher revision, and records the gap.
+
+A new cluster always jumps, since it may replace one whose data was deleted. A recovery and a restore both raise the
+term by `RECOVERY_TERM_MARGIN`, which the next leader notices, because the store knows the term of its latest entry.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ GAPS: Final = "#gaps"
 #: The name of the transaction that jumps.
 JUMP: Final = "#jump"
 
-#: A jump skips at least this many revisions.
+#: A jump skips this many revisions if the time is behind the revision.
 _MARGIN: Final = 10**9
 #: Keeps revisions below 2**53, where they are exact in JSON, even if a clock is centuries ahead.
 _TIME_MAX_US: Final = 2**52
@@ -25,13 +27,18 @@ _TIME_MAX_US: Final = 2**52
 _SIZE: Final = 8
 
 
-def jump(store: Store, term: int, time_us: int) -> WriteSet | None:
-    """Return the transaction with which the leader of ``term`` must begin, if any."""
-    if term < store.term + RECOVERY_TERM_MARGIN:
-        return None
-    # Adding a margin alone would repeat revisions if one backup is restored twice. So also jump to at least the time in
-    # microseconds. No cluster commits a transaction per microsecond, so that exceeds the revisions of earlier clusters.
-    revision = max(store.revision + _MARGIN, min(time_us, _TIME_MAX_US))
+def is_recovered(store: Store, term: int) -> bool:
+    """Return whether the leader of ``term`` is the first to write after a recovery or a restore."""
+    return term >= store.term + RECOVERY_TERM_MARGIN
+
+
+def jump(store: Store, time_us: int) -> WriteSet:
+    """Return the transaction that skips all revisions that may have been used before ``time_us``."""
+    # No cluster commits a transaction per microsecond, so the time exceeds the revisions of all earlier clusters.
+    revision = min(time_us, _TIME_MAX_US)
+    # The margin is only a fallback: it can put the revisions ahead of the time, where the next cluster may reuse them.
+    if revision <= store.revision:
+        revision = store.revision + _MARGIN
     writes = WriteSet(store.spaces, revision)
     writes.put(GAPS, writes.revision.to_bytes(_SIZE), store.revision.to_bytes(_SIZE))
     return writes

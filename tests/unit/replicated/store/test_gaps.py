@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from support.executors import START_US, Leader, reloaded
@@ -15,11 +17,28 @@ from zmqraft.replicated.store.records import Store
     ("revision", "time_us", "expected"),
     [(7, START_US, START_US), (7, 0, 10**9 + 7), (START_US, START_US, START_US + 10**9), (7, 2**60, 2**52)],
 )
-def test_jumps_by_margin_and_to_current_time(revision: int, time_us: int, expected: int) -> None:
-    store = Store({}, revision=revision, term=5)
-    assert gaps.jump(store, 4 + RECOVERY_TERM_MARGIN, time_us) is None
-    assert (writes := gaps.jump(store, 5 + RECOVERY_TERM_MARGIN, time_us)) is not None
-    assert writes.revision == expected
+def test_jumps_to_current_time_or_by_margin(revision: int, time_us: int, expected: int) -> None:
+    assert gaps.jump(Store({}, revision=revision), time_us).revision == expected
+
+
+def test_notices_recovery_by_term() -> None:
+    store = Store({}, term=5)
+    assert not gaps.is_recovered(store, 4 + RECOVERY_TERM_MARGIN)
+    assert gaps.is_recovered(store, 5 + RECOVERY_TERM_MARGIN)
+
+
+def test_young_cluster_does_not_jump_past_current_time() -> None:
+    """Otherwise, a second restore of its backup, or a recreated cluster, could reuse revisions."""
+    store = Store({}, revision=START_US + 7)
+    assert gaps.jump(store, START_US + 10**6).revision == START_US + 10**6
+
+
+def test_existing_data_keeps_its_numbers() -> None:
+    leader = Leader(kv := KeyValue())
+    revision = leader.apply(kv.put, "key", 1)
+    leader.services = replace(leader.services, starts_with_jump=True)
+    leader._start_executor(leader.store.term)
+    assert leader.apply(kv.put, "key", 2) == revision + 1
 
 
 def test_leader_jumps_once_and_timers_still_work() -> None:

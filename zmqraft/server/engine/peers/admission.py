@@ -100,7 +100,7 @@ def _initial_term(cluster_id: str, *, is_exclusive: bool) -> int:
     subscriber that resumes from a stored index and term would then skip the first entries without noticing.
     """
     if is_exclusive:
-        return 0  # Replicated objects would take the skipped terms for a recovery, and skip revisions.
+        return 0  # Replicated objects tell clusters apart by their origin and their revisions.
     return int(cluster_id, 16) % INITIAL_TERM_LIMIT
 
 
