@@ -113,3 +113,19 @@ def test_ctrl_c_during_an_outage(shop: Shop) -> None:
     for peer_id in peer_ids:
         shop.cluster.restart(peer_id)
     shop.check_delivery()
+
+
+def test_recreated_cluster(shop: Shop) -> None:
+    with shop.start_relay():
+        shop.add_orders()
+        shop.check_delivery()
+    with LocalCluster() as shop.cluster:
+        shutil.copy(shop.cluster.config, "cluster.yaml")
+        with Process(*PYTHON, EXAMPLE / "orders.py", "orders.db") as consumer:
+            wait_for(lambda: "HistoryLostError" in str(consumer.log), "the consumer's error")
+        (remedy,) = re.findall("Run only `(.*?)`", GUIDE)
+        with contextlib.closing(sqlite3.connect("orders.db")) as database, database:
+            database.execute(remedy)
+        with shop.start_relay():
+            shop.add_orders()
+            shop.check_delivery()

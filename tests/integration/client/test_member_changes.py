@@ -13,8 +13,8 @@ from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S
 from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings
-from zmqraft.client import ZmqRaftClient
+from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
+from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError, NotSupportedError, RequestError
 from zmqraft.protocol import Protocols, decode_json
 from zmqraft.server.builder import build_peer
@@ -104,3 +104,14 @@ def test_errors(clients: Clients, scripted: FakePeers) -> None:
     clients.run(scenario())
     sent = [frames for kind, frames in scripted["1"].received if kind == b"&"]
     assert [decode_json(frame) for frame in sent[0]] == [scripted.peer_list[:2], scripted.peer_list]
+
+
+def test_removed_peer_leads_an_idle_producer_to_the_new_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.client.io.requester._MEMBERS_INTERVAL_S", 0.1)
+    old, new = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in cluster_settings(tmp_path, 2))
+    with SteadyCluster([old, new]) as cluster:
+        cluster.client().change_members(lambda _: {new.id: new.url})
+        with ZmqRaftProducer(old.url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as producer:
+            wait_for(lambda: new.url in producer._requester.session.peer_urls, "the refresh")
+            cluster.peers[old.id].close()
+            producer.send(b"event")

@@ -75,10 +75,11 @@ def answer_at(driver: Driver, peer_id: str, seconds: int, members: list[list[str
                 driver.reply(message, Protocols.REQUEST_CONFIGURATION, True, peer_id, members, cluster_id)
 
 
-def test_idle_session_follows_the_members_after_an_outage(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("uptime", [0, 2])
+def test_idle_session_follows_the_members_after_an_outage(uptime: int, caplog: pytest.LogCaptureFixture) -> None:
     driver = Driver.following(peers=[("1", URLS["1"])], members_interval_s=10)
     driver.update(timeout=1)
-    answer_at(driver, "1", 2, PEERS[:1])
+    answer_at(driver, "1", uptime, PEERS[:1])
     driver.advance(600)
     assert len(driver.read()) <= 60
     answer_at(driver, "1", 15, PEERS[:2])
@@ -90,11 +91,13 @@ def test_idle_session_follows_the_members_after_an_outage(caplog: pytest.LogCapt
 
 
 def test_unused_producer_follows_the_members_of_any_cluster() -> None:
-    driver = Driver.following(peers=[("1", URLS["1"])], members_interval_s=10)
+    driver = Driver.following(peers=[("1", URLS["1"])], members_interval_s=10, spares={"3": URLS["3"]})
     driver.session.is_producer = True
     driver.session.follow_members(driver.now)
     answer_at(driver, "1", 15, PEERS[:2])
     assert URLS["2"] in driver.session.peer_urls
+    driver.advance(30)
+    assert driver.polled == [], "a spare could lead it to another cluster"
     update = driver.update()
     answer_at(driver, "1", 2, PEERS[:1], cluster_id="restored")
     assert (update.pending, driver.session.cluster_id) == (True, "restored")

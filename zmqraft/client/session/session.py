@@ -24,8 +24,8 @@ requests there (READY), until the leader times out or rejects them. A single-pee
 request on, and reconnects to the same peer instead of searching. While the session is READY, `FailureDetector` decides
 on probes, polls, retransmissions and timeouts, and `UpdateOrder` decides which update is sent next.
 
-After a pass without a leader, the session also polls the *spares*, the peers that may have been added later. Polls run
-beside the search, so a spare that does not exist delays nothing.
+After a pass without a leader, a session with requests also polls the *spares*, which may have been added later. Polls
+run beside the search, so a spare that does not exist delays nothing.
 """
 
 from __future__ import annotations
@@ -185,8 +185,8 @@ class ClientSession:
         idle_timeout_s: A time limit for every request, which is extended while the link makes progress.
         grace_delay_s: Delay between discovery passes while there is no leader.
         heartbeat_s: Interval of configuration requests, which keep an idle session connected. 0 disables them.
-        members_interval_s: Interval of configuration requests if heartbeats are disabled. They begin once the session
-            has had a leader, or with `follow_members`. Without a leader, an idle session makes one pass per interval.
+        members_interval_s: Interval of configuration requests if heartbeats are disabled. They begin with the first
+            request, or with `follow_members`. Without a leader, an idle session makes one pass per interval.
         spares: The canonical URLs of peers that may have become members, by id.
         follows_leader: Whether to find the leader. If False, the session uses only its one seed peer.
         ids_lock: Other threads hold this lock while they add to `Request.known_ids`. None if there are no threads.
@@ -920,17 +920,17 @@ class ClientSession:
         self._polled_spares = ()
 
     @property
-    def _needs_members(self) -> bool:
+    def needs_members(self) -> bool:
         """Whether an idle session must search. Otherwise, every member that it knows might be replaced meanwhile."""
         return self._follows_members and self._members_interval_s < math.inf and not self.closed
 
     def _become_idle(self, now: float) -> None:
         self._disconnect()
-        if self._needs_members:
+        if self.needs_members:
             self._phase_deadline = now + self._members_interval_s
 
     def _refresh_members(self, now: float) -> None:
-        if self._needs_members:
+        if self.needs_members:
             self._search(now)
         else:
             self._disconnect()
@@ -948,6 +948,7 @@ class ClientSession:
             suspect: The URL of the former leader, which the search skips at first.
             leader_id: The peer that is reported to be the leader, which the search probes first.
         """
+        self._follows_members = True
         self._peers.begin(suspect)
         if self.follows_leader:
             self._probe_next(now, leader_id)
@@ -969,9 +970,9 @@ class ClientSession:
     def _end_pass(self, now: float) -> None:
         if self._needs_leader:
             self.on_search_failure(now)
+            self._polled_spares = self._peers.spare_urls
         self._phase = _LinkPhase.PAUSED
         self._phase_deadline = now + self._grace_delay_s
-        self._polled_spares = self._peers.spare_urls
         if self.is_producer and self.is_cluster_gone:
             self.fail_pending(HistoryLostError(_REPLACED))
 
@@ -993,7 +994,7 @@ class ClientSession:
 
     def _end_phase(self, now: float, *, is_timeout: bool = False) -> None:
         """Continue the search after a pause has ended or a probe has failed, unless no leader is needed anymore."""
-        is_refreshing = self._needs_members and self._phase is _LinkPhase.PROBING
+        is_refreshing = self.needs_members and self._phase is _LinkPhase.PROBING
         if not self._needs_leader and not is_refreshing:
             self._become_idle(now)
         elif self._phase is _LinkPhase.PAUSED:
@@ -1080,7 +1081,6 @@ class ClientSession:
         self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
         self._polled_spares = ()
-        self._follows_members = True
         self.detector.start(self.url, now)
         self.search_problem = None
         if not self.is_producer:  # Only a commit ends a producer's wait.

@@ -381,8 +381,8 @@ class CallSession(ClientSession):
         return self.routing is not None and self.routing.submit is not None
 
     @property
-    def _needs_members(self) -> bool:
-        return self.routing is None and super()._needs_members
+    def needs_members(self) -> bool:
+        return self.routing is None and super().needs_members
 
     def on_search_failure(self, now: float) -> None:
         # A search that began before this member was elected cannot succeed, since a member never connects to itself.
