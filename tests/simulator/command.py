@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from simulator.run import OBJECTS, RunResult, Workload, run_seed, shrink
+from simulator.run import RunResult, Workload, needed_thresholds, run_seed, shrink
 from zmqraft._accel import EXTENSIONS
 
 #: The maximum number of trace lines shown for a failed seed.
@@ -69,6 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
     parser.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
     parser.add_argument("--no-loop", action="store_true", help="disable the commit loop (traces must not change)")
+    parser.add_argument("--full-size", action="store_true", help="do not shrink internal thresholds")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
     parser.add_argument("--trace", metavar="FILE", help="write the full trace of the last failed seed")
     parser.add_argument("--no-shrink", action="store_true", help="do not minimize the faults of a failed seed")
@@ -86,7 +87,11 @@ def _results(options: argparse.Namespace) -> Iterator[tuple[RunResult, float]]:
 
 
 def _workload(options: argparse.Namespace) -> Workload:
-    return replace(OBJECTS if options.objects else Workload(), uses_commit_loop=not options.no_loop)
+    return Workload(
+        has_applications=options.objects,
+        uses_commit_loop=not options.no_loop,
+        thresholds={} if options.full_size else None,
+    )
 
 
 def _run_once(workload: Workload, seed: int) -> tuple[RunResult, float]:
@@ -98,11 +103,14 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
     workload = _workload(options)
     print(f"--- seed {result.seed}: {result.message}")
     if not options.no_shrink and result.violation != "undelivered":
+        workload = replace(workload, thresholds=needed_thresholds(result, workload))
         shrunk = shrink(result, workload=workload)
         print(f"{len(result.faults)} faults; minimized to:")
         result = shrunk
     for fault in result.faults:
         print(f"  {fault}")
+    for (owner, name), value in workload.thresholds_of(result.seed).items():
+        print(f"  threshold {owner}.{name} = {value}")
     if options.trace is not None:
         whole = run_seed(result.seed, result.faults, trace_kept=None, workload=workload)
         Path(options.trace).write_text("\n".join(whole.lines) + "\n", encoding="utf-8")
@@ -111,5 +119,6 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
         print("end of the trace:")
         for line in result.lines[-_LINES_MAX:]:
             print(f"  {line}")
-    command = f"python -m tests.simulator {'--objects ' if options.objects else ''}--first-seed {result.seed} --seeds 1"
+    flags = "--objects " * options.objects + "--full-size " * options.full_size
+    command = f"python -m tests.simulator {flags}--first-seed {result.seed} --seeds 1"
     print(f"to reproduce: {command} --trace trace.txt", flush=True)

@@ -10,7 +10,7 @@ import gc
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 
@@ -21,6 +21,7 @@ from simulator.environment import Violation
 from simulator.fault_plan import Fault, draw_faults
 from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
+from simulator.thresholds import Thresholds, draw_thresholds, shrink_limits, shrunk
 from zmqraft import constants
 from zmqraft.protocol import EntryType, Protocols
 
@@ -100,10 +101,16 @@ class Workload:
     Attributes:
         has_applications: Whether peers run an application with replicated objects instead of a `KeyValueMachine`.
         uses_commit_loop: Whether peers use the compiled commit loop. This must not affect the trace.
+        thresholds: The thresholds to shrink, or None for the seed's own. Pinned seeds need the default, full size.
     """
 
     has_applications: bool = False
     uses_commit_loop: bool = True
+    thresholds: Thresholds | None = field(default_factory=dict, hash=False)
+
+    def thresholds_of(self, seed: int) -> Thresholds:
+        """Return the thresholds that are shrunk in the run of a seed."""
+        return draw_thresholds(seed) if self.thresholds is None else self.thresholds
 
 
 _DEFAULT = Workload()
@@ -136,7 +143,7 @@ def run_seed(
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
     try:
-        with simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
+        with shrunk(workload.thresholds_of(seed)), simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
             return _run_seed(seed, faults, trace_kept, workload)
     finally:
         logger.setLevel(level)
@@ -186,6 +193,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     cluster.limits.fragment_size_min = random.choice(sizes) // 2
     if not has_small_limits:
         cluster.limits.uncommitted_count_max = 64
+    shrink_limits(cluster.limits, workload.thresholds_of(seed))
     try:
         run.execute(seconds)
         if faults is None and run.faults.undelivered:
@@ -361,6 +369,18 @@ class _Run:
         check_key_values(operation for operation in history if operation.is_done or operation.index is not None)
 
 
+def needed_thresholds(result: RunResult, workload: Workload) -> Thresholds:
+    """Return a small subset of a failed run's shrunk thresholds that has the same violation."""
+    needed = list(workload.thresholds_of(result.seed).items())
+    for size in (16, 4, 1):
+        for start in reversed(range(0, len(needed), size)):
+            fewer = needed[:start] + needed[start + size :]
+            found = run_seed(result.seed, result.faults, workload=replace(workload, thresholds=dict(fewer)))
+            if found.violation == result.violation:
+                needed = fewer
+    return dict(needed)
+
+
 def shrink(result: RunResult, *, runs_max: int = 120, workload: Workload = _DEFAULT) -> RunResult:
     """Minimize the fault plan of a failed run by delta debugging (Zeller and Hildebrandt).
 
@@ -377,16 +397,17 @@ def shrink(result: RunResult, *, runs_max: int = 120, workload: Workload = _DEFA
     size = max(len(best.faults) // 2, 1)
     while runs < runs_max:
         position = 0
-        shrunk = False
+        has_shrunk = False
         while position < len(best.faults) and runs < runs_max:
             shorter = best.faults[:position] + best.faults[position + size :]
             runs += 1
             found = run_seed(best.seed, shorter, workload=workload)
             if found.violation == best.violation:
-                best, shrunk = found, True
+                best = found
+                has_shrunk = True
             else:
                 position += size
-        if size == 1 and not shrunk:
+        if size == 1 and not has_shrunk:
             break
         size = max(size // 2, 1)
     return best
