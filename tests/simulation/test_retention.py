@@ -284,12 +284,12 @@ def write_slowly(service: Service, count: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fault", "earlier_count", "missed_count"),
-    [(Service.wipe, 2, 42), (Service.kill, 2, 42), (Service.kill, 44, 26)],
+    ("fault", "earlier_count", "missed_count", "ratio_max"),
+    [(Service.wipe, 2, 42, 2.5), (Service.kill, 2, 42, 2.5), (Service.kill, 44, 26, 2.8)],
     ids=["wiped", "down", "down with a waiting snapshot"],
 )
 def test_backlog_is_captured_where_due(
-    fault: Callable[[Service, str], None], earlier_count: int, missed_count: int
+    fault: Callable[[Service, str], None], earlier_count: int, missed_count: int, ratio_max: float
 ) -> None:
     service = Service(size=3, keep_bytes=KEPT_COUNT * SIZE)
     write_slowly(service, earlier_count)
@@ -297,7 +297,7 @@ def test_backlog_is_captured_where_due(
     write_slowly(service, missed_count)
     service.deploy(Total, "3")
     assert service.peers["3"].machine.restored == []
-    assert write_slowly(service, KEPT_COUNT) <= 2.5 * KEPT_COUNT
+    assert write_slowly(service, KEPT_COUNT) <= ratio_max * KEPT_COUNT
 
 
 @pytest.mark.parametrize("step", [1, 0], ids=["accepted", "refused"])
@@ -314,16 +314,14 @@ def test_replay_without_a_waiting_snapshot_captures_after_the_guards_check(step:
         assert service.snapshot_files() == ["snap"]
 
 
-def test_unfinished_snapshot_delays_a_follower_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unfinished_snapshot_stalls_no_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service(size=3, keep_bytes=10 * SIZE)
     service.peer = service.leader()
     follower = next(peer for peer in service.alive if peer is not service.peer)
     for peer in service.alive:
         monkeypatch.setattr(peer.host, "in_background", lambda *_: None)
     service.write(30)
-    assert (service.peer.machine.total, follower.machine.total) == (30, 25)
-    service.run(10.0)
-    assert follower.machine.total == 30
+    assert (service.peer.machine.total, follower.machine.total) == (30, 30)
 
 
 # --- plain logs -------------------------------------------------------------------------------------------------------

@@ -1129,15 +1129,15 @@ class Engine:
 
     # --- state machine and snapshots ----------------------------------------------------------------------------------
 
-    def take_committed(self, size_max: int) -> EntryBatch | None:
-        """Return about ``size_max`` bytes of the next committed, locally synced entries, or None.
+    def take_committed(self) -> EntryBatch | None:
+        """Return the next batch of committed, locally synced entries, or None.
 
         Each entry is returned once. The host calls `on_apply` for them in the same order.
         """
         last = min(self.raft.commit_index, self.raft.synced_index)
         if self.submitted_index >= last:
             return None
-        batch = self.log.read(self.submitted_index + 1, last, size_max)
+        batch = self.log.read(self.submitted_index + 1, last, self.limits.apply_size_max)
         self.submitted_index = batch.last_index
         return batch
 

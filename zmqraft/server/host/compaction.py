@@ -77,8 +77,6 @@ _EARLY_INTERVAL = 10.0
 _ESTIMATE_MIN = 1 << 20
 #: At this multiple of a threshold, a snapshot no longer waits for its turn. Entries may have become much larger.
 _FULLNESS_MAX = 1.5
-#: Maximum seconds for which one job keeps a follower from applying its backlog, because ``snapshot()`` may hang.
-_BACKLOG_DELAY_MAX = 10.0
 #: The value of `Compactor._next_check` that asks for a check at the next tick.
 _AT_ONCE = -math.inf
 #: The size of each write to a snapshot, in bytes.
@@ -175,8 +173,6 @@ class _Compaction:
     #: The state machine's generator, which must be closed however the job ends.
     stream: ChunkStream | None = None
     is_overdue: bool = False
-    #: The index of the state that the job writes, or 0.
-    index: int = 0
     #: The index and the state that were captured at `Compactor.capture_index`.
     replayed: tuple[int, CapturedState | Exception] | None = None
 
@@ -278,7 +274,7 @@ class Compactor:
         """Write the state at `capture_index` to a snapshot, which replaces any stale one."""
         stream = state if isinstance(state, ChunkStream) else None
         with self._lock:
-            self._requests.appendleft(_Compaction(stream=stream, index=index, replayed=(index, state)))
+            self._requests.appendleft(_Compaction(stream=stream, replayed=(index, state)))
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
@@ -667,29 +663,15 @@ class Compactor:
 
     # --- backlogs -----------------------------------------------------------------------------------------------------
 
-    def plan_backlog(self, now: float) -> float:
-        """Set `capture_index` if a snapshot is due within the committed entries that the host has yet to submit.
-
-        Returns:
-            The bytes of entries that the host may submit now.
-        """
-        if not self._plans_captures(now) or self._backlog_end <= self._engine.submitted_index:
-            return math.inf
-        if not self._is_busy:
+    def plan_backlog(self, now: float) -> None:
+        """Set `capture_index` if a snapshot is due within the committed entries that the host has yet to submit."""
+        if self._plans_captures(now) and self._backlog_end > self._engine.submitted_index:
             self._plan_capture()
-        if not self._is_busy:
-            return math.inf
-        allowance = self._backlog_allowance(now)
-        if allowance <= 0 and self._job is None:
-            self._next_check = _AT_ONCE
-        return allowance
 
     def unplanned_limits(self, now: float) -> tuple[float, float]:
         """Return the bytes and the index below which the commit loop may submit entries without `plan_backlog`."""
         if not self._plans_captures(now):
             return math.inf, math.inf
-        if self._is_busy:
-            return self._backlog_allowance(now), math.inf
         size = self._submitted_size(self._log.snapshot.index)
         if self._turn is None:
             return self._due_size() - size, math.inf
@@ -699,7 +681,7 @@ class Compactor:
         compact = self._compact
         if not compact.promised_size or not compact.after_bytes or compact.discard:
             return False
-        return self._is_automatic and not self._is_suspended(now)
+        return self._is_automatic and not self._is_suspended(now) and not self._is_busy
 
     def _submitted_size(self, index: int) -> int:
         """Return the bytes of the submitted entries after ``index``."""
@@ -736,26 +718,6 @@ class Compactor:
             self.capture_index = max(index, first, self._retention.last_to_discard(last))
             self._turn = None
 
-    def _backlog_allowance(self, now: float) -> float:
-        """Return the bytes that a follower may apply before the snapshot after the current one would be too late."""
-        engine = self._engine
-        if engine.raft.is_leader or not engine.raft.is_admitted or self._is_compaction_stalled(now):
-            return math.inf
-        index = max(self._log.snapshot.index, self.capture_index)
-        if self._waiting is not None:
-            index = max(index, self._waiting.index)
-        if self._job is not None:
-            index = max(index, self._job.index)
-        return self._due_size() * _FULLNESS_MAX - self._submitted_size(index)
-
-    def _is_compaction_stalled(self, now: float) -> bool:
-        """Return whether the current compaction may take indefinitely long."""
-        if self._job is not None:
-            return now >= self._job_begun_at + _BACKLOG_DELAY_MAX
-        if self._waiting is None or self._is_capture_planned:
-            return False
-        return self._engine.clients.compaction_waits_for not in (None, _RETAINED_ON_FULL_DISK)
-
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def _prune(self, job: _Compaction, remove: Callable[[], None]) -> _Steps:
@@ -784,7 +746,6 @@ class Compactor:
             # Keep the waiting snapshot. If each request replaced it, no snapshot might get old enough to be used.
             return self._waiting.index
         else:
-            job.index = self._engine.submitted_index
             index, state = yield None  # This captures the state; see `_Steps`.
         return (yield from self._compact_from_state(job, index, state))
 
