@@ -325,16 +325,17 @@ class Engine:
     def zmq_raft_members(self) -> list[str]:
         """Return the members that might be running zmq-raft, and keep probing them for their capabilities.
 
-        Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
+        Members that ran zmqraft before a restart, or when the snapshot was taken, count as zmqraft peers until they
+        respond otherwise.
         """
         if self.is_exclusive:
             return []  # Such a cluster admits no zmq-raft peer.
 
-        # For each other member: True for zmqraft, False for zmq-raft, and None if it has sent no message yet.
-        members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
-        self.outbound.queries_all = not all(members.values())
+        members = [id for id in self.raft.configuration.urls if id != self.raft.id]
+        self.outbound.queries_all = not all(map(self._identities.is_zmqraft, members))
         suspects = []
-        for peer_id, is_zmqraft in members.items():
+        for peer_id in members:
+            is_zmqraft = self.admission.runs_zmqraft(peer_id)
             is_unknown = is_zmqraft is None and peer_id not in self._snapshot_members
             if is_zmqraft is False or is_unknown:
                 suspects.append(peer_id)

@@ -82,6 +82,9 @@ def load_record(
         record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
     if log.last_index == 0:
         record = replace(record, is_exclusive=is_exclusive)
+    if persistence.is_from_zmq_raft:
+        # The other members may have gone back to zmq-raft together with this one.
+        record = replace(record, runs_zmqraft=None)
     is_alone = [peer.id for peer in settings.known_peers] == [settings.id]
     if not record.is_admitted and log.last_index == 0 and is_alone:
         return replace(record, is_admitted=True, cluster_id=_cluster_id({settings.id: record.incarnation}))
@@ -152,6 +155,10 @@ class Admission:
         self._started_at = math.inf
         self._override_until = -math.inf
         self._log_at = now + _LOG_DELAY
+        # What `runs_zmqraft` returns for peers that have sent this process no message.
+        self._remembered = dict(record.runs_zmqraft or {})
+        # The inputs from which `AdmissionRecord.runs_zmqraft` was last computed.
+        self._remembered_sources: tuple[object, ...] = ()
         raft.removed.update(record.removed)
         if record.is_admitted or raft.log.last_index:
             identities.adopt(record.cluster_id)
@@ -165,7 +172,33 @@ class Admission:
         # The set of removed peers only grows, so comparing the sizes is enough.
         if record.cluster_id != cluster_id or len(record.removed) != len(removed):
             self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
+        sources = (self._identities.identified_count, self._raft.configuration)
+        if sources != self._remembered_sources and record.is_admitted and not record.is_exclusive:
+            self._remembered_sources = sources
+            self._remember_members()
         return self._record
+
+    def runs_zmqraft(self, peer_id: str) -> bool | None:
+        """Return whether a peer last ran zmqraft, or None if it was never identified.
+
+        A member that might run zmq-raft delays compaction, and a dead one cannot be asked. So this survives restarts.
+        """
+        observed = self._identities.is_zmqraft(peer_id)
+        return self._remembered.get(peer_id) if observed is None else observed
+
+    def _remember_members(self) -> None:
+        """Put the identified members into the record, and forget former members, whose ids may be reused."""
+        members = self._other_members(self._raft.configuration, exclude=())
+        self._remembered = {id: flag for id in members if (flag := self.runs_zmqraft(id)) is not None}
+        self._record = replace(self._record, runs_zmqraft=dict(self._remembered) or None)
+
+    def _remember_reports(self) -> None:
+        """Identify the peers that have responded to polls, and take the leader's word for the others."""
+        reports = self._poller.reports
+        if (leader_id := self.leader_id) is not None:
+            self._remembered = dict(reports[leader_id].record.runs_zmqraft or {})
+        for peer_id, report in reports.items():
+            self._remembered[peer_id] = report.is_zmqraft
 
     def forget_lost_entries(self) -> None:
         """Clear `AdmissionRecord.first_lost`, once the state machine is known not to have applied those entries."""
@@ -195,6 +228,7 @@ class Admission:
         """Return a grant if this peer may be admitted now. The log must be synced."""
         self._started_at = min(self._started_at, now)
         self._choose_cluster()
+        self._remember_reports()
         # The peer list may name only former members. So if none of them responds, poll the leader that has contacted
         # this peer. That is the last resort, because such a leader may belong to another cluster.
         leader = self._identities.calling_leader

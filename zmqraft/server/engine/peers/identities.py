@@ -118,6 +118,8 @@ class Identities:
         self.run_id = run_id
         #: The (id, URL) of the last leader that contacted this peer before this peer was admitted; see `Admission`.
         self.calling_leader: tuple[str, str] | None = None
+        #: How often `is_zmqraft` has changed for any peer.
+        self.identified_count = 0
         self._digest = _digest(peer_id)
         self._peers: OrderedDict[str, _ObservedProcess] = OrderedDict()
 
@@ -191,7 +193,10 @@ class Identities:
         if len(peer_id) + len(run_id or b"") > _NAMES_SIZE_MAX:
             return
         peer = self._peer(peer_id)
-        peer.is_zmqraft = run_id is not None
+        is_zmqraft = run_id is not None
+        if peer.is_zmqraft != is_zmqraft:
+            peer.is_zmqraft = is_zmqraft
+            self.identified_count += 1
         if run_id:
             self._observe_run(peer_id, peer, run_id, is_response=is_response)
 

@@ -34,6 +34,10 @@ _LOG_INFO_TAG = b"\xe1"
 _CLUSTER_ID = re.compile(r"([0-9a-f]{16})?")
 
 
+def _is_map_of_flags(value: object) -> bool:
+    return isinstance(value, dict) and all(isinstance(flag, bool) for flag in value.values())
+
+
 @dataclass(frozen=True, slots=True)
 class AdmissionRecord:
     """A peer's persistent admission state, which it also sends in poll responses.
@@ -56,6 +60,8 @@ class AdmissionRecord:
     restore: Literal["waiting"] | None = None
     #: The first index that a restore or ``data recover --truncate`` has replaced, until a state machine is checked.
     first_lost: int | None = None
+    #: Whether each other member last ran zmqraft, as opposed to zmq-raft, by id. Unidentified members are missing.
+    runs_zmqraft: dict[str, bool] | None = None
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -91,8 +97,10 @@ class AdmissionRecord:
                 if _CLUSTER_ID.fullmatch(cluster_id) and has_only_strings and restore in (None, "waiting"):
                     is_exclusive = value.get("is_exclusive") is True
                     lost = value.get("first_lost")
-                    if lost is None or isinstance(lost, int):
-                        return cls(incarnation, is_admitted, founders, cluster_id, removed, is_exclusive, restore, lost)
+                    runs_zmqraft = value.get("runs_zmqraft")
+                    if isinstance(lost, int | None) and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft)):
+                        required = (incarnation, is_admitted, founders, cluster_id, removed)
+                        return cls(*required, is_exclusive, restore, lost, runs_zmqraft)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
