@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from simulator.run import RunResult, Workload, needed_thresholds, run_seed, shrink
+from simulator.run import SUBSCRIBER_SHARE, RunResult, Workload, needed_thresholds, run_seed, shrink
 from zmqraft._accel import EXTENSIONS
 
 #: The maximum number of trace lines shown for a failed seed.
@@ -67,7 +67,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seeds", type=int, default=100, metavar="N", help="number of seeds (default: 100)")
     parser.add_argument("--first-seed", type=int, default=1, metavar="S", help="first seed (default: 1)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
-    parser.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--plain", action="store_true", help="run a plain log, without a state machine")
+    kinds.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
     parser.add_argument("--no-loop", action="store_true", help="disable the commit loop (traces must not change)")
     parser.add_argument("--full-size", action="store_true", help="do not shrink internal thresholds")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
@@ -89,6 +91,8 @@ def _results(options: argparse.Namespace) -> Iterator[tuple[RunResult, float]]:
 def _workload(options: argparse.Namespace) -> Workload:
     return Workload(
         has_applications=options.objects,
+        is_plain=options.plain,
+        subscriber_share=1.0 if options.plain else SUBSCRIBER_SHARE,
         uses_commit_loop=not options.no_loop,
         thresholds={} if options.full_size else None,
     )
@@ -119,6 +123,6 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
         print("end of the trace:")
         for line in result.lines[-_LINES_MAX:]:
             print(f"  {line}")
-    flags = "--objects " * options.objects + "--full-size " * options.full_size
+    flags = "--plain " * options.plain + "--objects " * options.objects + "--full-size " * options.full_size
     command = f"python -m tests.simulator {flags}--first-seed {result.seed} --seeds 1"
     print(f"to reproduce: {command} --trace trace.txt", flush=True)

@@ -15,6 +15,7 @@ from zmqraft.api import SnapshotBase
 from zmqraft.config.settings import Limits
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.transport.broadcast import BroadcastStateMachine
 
 _Peer = TypeVar("_Peer")
 
@@ -42,6 +43,7 @@ class Environment(Generic[_Peer]):
         now: The virtual time, in seconds.
         limits: The resource limits of all peers.
         uses_commit_loop: Whether peers that start use the compiled commit loop, if there is one.
+        make_publisher: Returns the publisher that runs beside the state machine of a starting peer, if any.
         written_entries: The number of entries that peers have written to their logs.
         loop_entries: How many of them the commit loop has written.
     """
@@ -50,6 +52,7 @@ class Environment(Generic[_Peer]):
         self.now = 0.0
         self.limits = limits
         self.uses_commit_loop = True
+        self.make_publisher: Callable[[_Peer], BroadcastStateMachine | None] = lambda peer: None
         self.written_entries = self.loop_entries = 0
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._sequence = itertools.count()

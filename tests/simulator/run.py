@@ -21,9 +21,12 @@ from simulator.environment import Violation
 from simulator.fault_plan import Fault, draw_faults
 from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
+from simulator.plain import RETENTIONS, ProducingClient
+from simulator.subscribers import Subscribers, draw_stream_settings
 from simulator.thresholds import Thresholds, draw_thresholds, shrink_limits, shrunk
 from zmqraft import constants
 from zmqraft.protocol import EntryType, Protocols
+from zmqraft.server.runtime.parts import NoStateMachine
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 
@@ -48,6 +51,8 @@ _ELECTION_TIMEOUTS = ((0.1, 0.15), (0.2, 0.3), (0.2, 0.3), (0.2, 0.6), (0.2, 1.0
 _MESSAGE_SIZES = (64, 512, 65536)
 #: An entry size limit at which many transactions are split into fragments, in bytes.
 _FRAGMENT_SIZE = 512
+#: The fraction of the seeds with a state machine or objects that have subscribers too, which take CPU time.
+SUBSCRIBER_SHARE = 0.3
 #: The choices for compaction and retention. Replicated objects have their own limits for those.
 _COMPACTIONS: tuple[dict[str, Any], ...] = (
     {},
@@ -101,12 +106,20 @@ class Workload:
     Attributes:
         has_applications: Whether peers run an application with replicated objects instead of a `KeyValueMachine`.
         uses_commit_loop: Whether peers use the compiled commit loop. This must not affect the trace.
+        is_plain: Whether peers have no state machine.
+        subscriber_share: The fraction of the seeds in which subscribers follow the log.
         thresholds: The thresholds to shrink, or None for the seed's own. Pinned seeds need the default, full size.
     """
 
     has_applications: bool = False
     uses_commit_loop: bool = True
+    is_plain: bool = False
+    subscriber_share: float = 0.0
     thresholds: Thresholds | None = field(default_factory=dict, hash=False)
+
+    def has_subscribers(self, seed: int) -> bool:
+        """Return whether subscribers run with a seed."""
+        return Random(f"{seed} has subscribers").random() < self.subscriber_share
 
     def thresholds_of(self, seed: int) -> Thresholds:
         """Return the thresholds that are shrunk in the run of a seed."""
@@ -115,6 +128,7 @@ class Workload:
 
 _DEFAULT = Workload()
 OBJECTS = Workload(has_applications=True)
+PLAIN = Workload(is_plain=True, subscriber_share=1.0)
 
 
 def run_seed(
@@ -170,7 +184,9 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     if workload.has_applications and random.random() < 0.2:
         settings["max_log_entry_data_size"] = _FRAGMENT_SIZE
     if not workload.has_applications:
-        settings["compaction"] = Random(f"{seed} compaction").choice(_COMPACTIONS)
+        settings["compaction"] = Random(f"{seed} compaction").choice(RETENTIONS if workload.is_plain else _COMPACTIONS)
+    if workload.has_subscribers(seed):
+        settings |= draw_stream_settings(seed)
     cluster = SimulatedCluster(
         size,
         seed,
@@ -185,9 +201,11 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         **settings,
     )
     cluster.make_machine = lambda peer: RoleCheckingMachine(cluster, peer.id, inline=peer.incarnation % 2 == seed % 2)
+    if workload.is_plain:
+        cluster.make_machine = lambda peer: NoStateMachine()
     cluster.uses_commit_loop = workload.uses_commit_loop
     applications = Applications(cluster, drawn) if workload.has_applications else None
-    run = _Run(cluster, drawn, random, applications, has_bursts=not has_small_limits)
+    run = _Run(cluster, drawn, random, applications, workload, has_bursts=not has_small_limits)
     violation, message = None, ""
     cluster.limits.append_size_max = random.choice(sizes)
     cluster.limits.fragment_size_min = random.choice(sizes) // 2
@@ -220,7 +238,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         len(cluster.invariants.leaders),
         cluster.written_entries,
         cluster.loop_entries,
-        run.faults.delivered + run.counts,
+        run.faults.delivered + run.counts + run.subscribers.counts,
     )
 
 
@@ -231,6 +249,7 @@ class _Run:
         faults: list[Fault],
         random: Random,
         applications: Applications | None,
+        workload: Workload,
         has_bursts: bool,
     ) -> None:
         self.cluster = cluster
@@ -239,6 +258,10 @@ class _Run:
         self._applications = applications
         self._random = random
         self._clients: list[CallingClient] = []
+        self._is_plain = workload.is_plain
+        self.subscribers = Subscribers(cluster)
+        if workload.has_subscribers(cluster.seed):
+            self.subscribers.start(is_plain=workload.is_plain)
 
     @property
     def counts(self) -> Counter[str]:
@@ -266,18 +289,21 @@ class _Run:
             self._check_liveness()
             if self._has_bursts:
                 self._check_steady_state()
+            self.subscribers.finish()
             self._check_histories()
             return
         applications.stop_calling()
         operator = self.faults.operator
         cluster.run_until(lambda: operator is None or operator.is_idle, what="membership changes to finish")
         cluster.run_until(self._is_settled, what="logs and membership to converge")
+        self.subscribers.finish()
         applications.finish()
 
     def _start_clients(self) -> None:
         cluster, random = self.cluster, self._random
+        client_type = ProducingClient if self._is_plain else CallingClient
         self._clients = [
-            CallingClient(
+            client_type(
                 cluster,
                 f"c{number}",
                 Random(f"{cluster.seed} client {number}"),
@@ -362,6 +388,8 @@ class _Run:
         check_log([operation for operation in history if operation.request_id], log)
         for client in self._clients:
             client.check_order()
+        if self._is_plain:
+            return
         indexes = self.cluster.invariants.indexes
         for operation in history:
             operation.index = indexes.get(operation.request_id)

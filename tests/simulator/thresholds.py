@@ -36,10 +36,16 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
     "constants": {"REQUEST_ENTRIES_COUNT_MAX": _COUNTS},
     "client.io.producer": {"IN_FLIGHT_SIZE_MAX": _SIZES, "UPDATES_MAX": _COUNTS},
     "client.io.requester": {"BATCH_SIZE_MAX": (16, 60, 100), "UPDATES_MAX": _COUNTS, "_SEAT_SIZE": (16,)},
+    "client.session.entries_request": {"_BUFFER_SIZE_MAX": _QUEUE_SIZES},
     "client.session.failure_detector": {"_LARGE_SIZE": _SIZES},
     "client.session.session": {"_SWEEP_MIN": _COUNTS},
     "server.engine.apply_monitor": {"_SAMPLES_MAX": _COUNTS},
-    "server.engine.clients.entry_streams": {"ITERATION_SIZE_MAX": _SIZES, "_BOOST_SIZE_MAX": _SIZES},
+    "server.engine.clients.entry_streams": {
+        "ITERATION_SIZE_MAX": _SIZES,
+        "_BOOST_SIZE_MAX": _SIZES,
+        "_PACKED_FACTOR": (1,),
+        "_DOWNLOADERS_MAX": (1, 2),
+    },
     "server.engine.clients.log_readers": {"_SNAPSHOT_SIZE_MIN": _SIZES},
     "server.engine.clients.requests": {
         "UNCOMMITTED_SIZE_MAX": _QUEUE_SIZES,
