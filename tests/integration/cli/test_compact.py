@@ -119,3 +119,13 @@ def test_missing_log_and_invalid_options(tmp_path: Path, machine: str) -> None:
     assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "no log found at")
     fill(tmp_path, 5)
     assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "does not accept the options ['speed']")
+
+
+def test_refuses_a_log_with_discard(tmp_path: Path, machine: str) -> None:
+    config = configure(tmp_path, keepBytes=1, discard=True)
+    fill(tmp_path, 20)
+    files = files_of(tmp_path)
+    for options in ((), ("-s", machine)):
+        result = run_command("data", "compact", "-c", config, "--force", "--prune", *options, "a")
+        assert_fails_in_one_line(result, "data.compact.discard is set", "lower data.compact.keepBytes")
+    assert files_of(tmp_path) == files
