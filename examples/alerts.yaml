@@ -60,6 +60,14 @@ groups:
             Use a larger disk, or run zmqraft doctor. A log shrinks only with snapshots, or with data.compact.discard for
             a plain log, and never below a number in data.compact.keepBytes. Below 64 MiB, the peer refuses updates.
 
+      - alert: ZmqraftCompactionFailing
+        expr: zmqraft_compaction_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Peer {{ $labels.peer }} cannot compact its log, which will fill its disk.
+          remedy: Run zmqraft doctor, which shows the reason, and check the peer's logs.
+
       - alert: ZmqraftFilesDamaged
         expr: zmqraft_damaged_files > 0
         labels: {severity: critical}

@@ -408,12 +408,15 @@ def test_marker_never_replaces_a_real_snapshot(later_count: int) -> None:
     service.write(30)
     assert service.peer.log.snapshot.index == 11
     assert "snapshot of a state machine" in service.blocker
+    assert service.peer.host.status()["compactionFailing"]
 
 
 def test_nothing_is_discarded_beside_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service(NoStateMachine, **DISCARD)
     monkeypatch.setattr(type(service.peer.running), "zmq_raft_members", lambda _: ["2"])
-    service.write(30)
+    for count, is_failing in [(1, False), (30, True)]:
+        service.write(count)
+        assert service.peer.host.status()["compactionFailing"] is is_failing
     assert service.peer.log.first_index == 1
     assert "zmq-raft" in service.blocker
 

@@ -72,7 +72,8 @@ def _print_notices(address: ClusterAddress, cluster: Cluster) -> None:
         notice(scrubs)
     for peer in cluster.peers:
         if peer.log is not None and peer.log.compaction_waits_for:
-            notice(f"{peer.id} cannot compact its log yet: {peer.log.compaction_waits_for}")
+            when = "" if peer.status.get("compactionFailing") else " yet"
+            notice(f"{peer.id} cannot compact its log{when}: {peer.log.compaction_waits_for}")
     for peer in cluster.reachable:
         if peer.id not in cluster.members:
             notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")

@@ -177,6 +177,7 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("disk full", ["a"], "a", {"diskShortage": "0 KiB are free"}),
     ("disk filling", ["a"], "a", {"diskFree": 10**8}),
     ("slow disk", ["a"], "a", {"recentSyncSeconds": 0.5}),
+    ("compaction failing", ["a"], "a", {"compactionFailing": True, "compactionWaitsFor": "a snapshot has failed"}),
     ("large log", ["a"], "a", {"logSize": 10**10}),
     (None, [], "a", {"logSize": 10**10, "keepBytes": 10**10}),
     ("large log", ["a"], "a", {"logSize": 2 * 10**10, "keepBytes": 10**10}),

@@ -21,6 +21,8 @@ tests:
       - {series: 'zmqraft_follower_match_index{instance="a:80", peer="a", follower="c"}', values: "49999x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
+      - {series: 'zmqraft_compaction_failing{instance="a:80", peer="a"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_compaction_failing{instance="b:80", peer="b"}', values: "0x530"}
       - {series: 'zmqraft_damaged_files{instance="a:80", peer="a"}', values: "0x30 1x500"}
       - {series: 'zmqraft_diverged_members{instance="a:80", peer="a"}', values: "0x30 1x500"}
       - {series: 'zmqraft_replica_healthy{instance="a:80", peer="a"}', values: "1x30 0x500"}
@@ -78,6 +80,7 @@ tests:
           - {labels: '{alertname="ZmqraftSlowSyncs"}', value: 1}
           - {labels: '{alertname="ZmqraftFollowerBehind"}', value: 1}
           - {labels: '{alertname="ZmqraftDiskFilling"}', value: 1}
+          - {labels: '{alertname="ZmqraftCompactionFailing"}', value: 1}
           - {labels: '{alertname="ZmqraftFilesDamaged"}', value: 1}
           - {labels: '{alertname="ZmqraftReplicasDiverged"}', value: 1}
           - {labels: '{alertname="ZmqraftReplicaFailed"}', value: 1}

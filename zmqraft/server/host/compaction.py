@@ -93,6 +93,7 @@ _RETAINED_ON_FULL_DISK = (
     "the peer with the same release to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers "
     "lose them all"
 )
+_DECLINED = "the state machine has provided no snapshot"
 #: The end of the error message about a state machine that provides no snapshot.
 NO_SNAPSHOT = 'does not implement snapshot(), or that returned None or yielded nothing; for an empty state, use b""'
 
@@ -152,6 +153,15 @@ class CompactedMachine(Protocol):
 
     def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         """See `HostedMachine.retention_reason`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Blocker:
+    """Why the log cannot be compacted now."""
+
+    text: str
+    #: Whether an operator must act. A normal wait ends by itself.
+    is_failure: bool = False
 
 
 class _RejectedError(Exception):
@@ -234,6 +244,10 @@ class Compactor:
         self._next_check = _AT_ONCE
         # No automatic snapshot begins before this time, because the last one has failed.
         self._retry_at = -math.inf
+        # Why the last automatic snapshot has failed, until another one succeeds or none is needed.
+        self._failure: str | None = None
+        #: Whether the compaction keeps failing, or can never run.
+        self.is_failing = False
         # When the last automatic snapshot was begun.
         self._begun_at = -math.inf
         # The index at which the snapshot that is due begins, or None if none is due.
@@ -385,7 +399,7 @@ class Compactor:
         self._readers.tick(now)
         if self._job is None and self._is_check_due(now):
             self._next_check = now + _CHECK_INTERVAL
-            self._engine.set_compaction_blocker(self._blocking_reason())
+            self._report(self._blocker())
             self._begin_next(now)
         if self._job is not None:
             self._report_if_overdue(self._job, now)
@@ -416,7 +430,11 @@ class Compactor:
         job.is_overdue = True
         reason = f"a snapshot is unfinished after {_OVERDUE_DELAY:g} s; if snapshot() hangs, restart this peer"
         logger.warning("%s: %s", self._id, reason)
-        self._engine.set_compaction_blocker(reason)
+        self._report(Blocker(reason, is_failure=True))
+
+    def _report(self, blocker: Blocker | None) -> None:
+        self._engine.set_compaction_blocker(None if blocker is None else blocker.text)
+        self.is_failing = blocker is not None and blocker.is_failure
 
     def _begin_next(self, now: float) -> None:
         waiting = self._waiting
@@ -434,9 +452,7 @@ class Compactor:
             # Deleting old files comes before the next snapshot. On a nearly full disk, a snapshot may always be due,
             # so the opposite order would never delete them.
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
-        elif waiting is None and self._is_due(now):
-            self._begun_at = now
-            self._turn = None
+        elif waiting is None and self._take_due_snapshot(now):
             self._begin(_Compaction(), self._compact_now)
         elif self._compact.watch:
             self._begin(_Compaction(install=True), self._install)
@@ -465,6 +481,8 @@ class Compactor:
         except BaseException as error:
             if not job.is_critical and not job.futures:
                 logger.error("%s: cannot write a snapshot: %s", self._id, error, exc_info=error)
+                # The status is public, and the text of an exception may quote the application's data.
+                self._failure = f"the last snapshot has failed with {type(error).__name__}; see the log of this peer"
                 self._retry_at = self._job_begun_at + _RETRY_DELAY
             self._end(job)
             job.fail(error)
@@ -498,21 +516,39 @@ class Compactor:
             logger.log(level, "%s: %s", self._id, error)
         raise _RejectedError from error
 
-    def _blocking_reason(self) -> str | None:
+    def _blocker(self) -> Blocker | None:
         """Return why the log cannot be compacted yet, or None if it can."""
         # This call also probes the members for zmq-raft. Make it even if no snapshot is waiting, so that the answer is
         # known by the time it is needed.
         self._engine.zmq_raft_members()
-        if self._is_declined:
-            return "the state machine has provided no snapshot"
+        if self._failure is not None:
+            return Blocker(self._failure, is_failure=True)
         if self._waiting is None:
-            return self._discard_blocker() if self._compact.discard else None
+            return self._why_none_begins()
         index = self._waiting.index
         if self.capture_index or self._is_superseded(index):
             return None  # These are normal steps of a compaction.
         if self._is_retained(index):
-            return None if self._has_space else _RETAINED_ON_FULL_DISK
-        return self._reason_to_wait(index)
+            return None if self._has_space else Blocker(_RETAINED_ON_FULL_DISK, is_failure=True)
+        reason = self._reason_to_wait(index)
+        return None if reason is None else Blocker(reason)
+
+    def _why_none_begins(self) -> Blocker | None:
+        """Return what would prevent the next automatic snapshot, if anything."""
+        compact = self._compact
+        if compact.discard and (reason := self._discard_blocker()) is not None:
+            size = self._growth.size(self._log.snapshot.index, min(self._engine.last_applied, self._log.last_index))
+            return Blocker(reason, is_failure=size > (compact.promised_size or 0))
+        has_own_snapshots = self._machine.has_snapshots or self._engine.is_exclusive or compact.discard
+        has_external_snapshots = compact.watch or compact.state.path is not None
+        if compact.promised_size and not (has_own_snapshots or has_external_snapshots):
+            return Blocker(f"data.compact.keepBytes is set, but {self._why_not_automatic()}", is_failure=True)
+        if self._is_declined:
+            return Blocker(_DECLINED)
+        size = self._estimated_size() if compact.discard else self._expected_size()
+        if size > 0 and size >= self._engine.spare_size:
+            return Blocker(f"a snapshot of about {size:,} bytes does not fit; enlarge the disk", is_failure=True)
+        return None
 
     def _discard_blocker(self) -> str | None:
         """Return why a plain log does not discard entries by itself, or None."""
@@ -578,11 +614,22 @@ class Compactor:
             size = max(size, self._waiting.size)
         return self._readers.retention_reason(index, size, has_space=self._has_space)
 
+    def _take_due_snapshot(self, now: float) -> bool:
+        """Return whether an automatic snapshot is due. If so, the caller must begin it."""
+        if self._is_capture_planned or self._is_suspended(now):
+            return False
+        if not self._is_due(now):
+            self._failure = None
+            return False
+        self._begun_at = now
+        self._turn = None
+        return True
+
     def _is_due(self, now: float) -> bool:
         """Return whether to take a snapshot without a request."""
         log = self._log
         applied = self._engine.last_applied
-        if self._is_capture_planned or self._is_suspended(now) or applied <= log.snapshot.index:
+        if applied <= log.snapshot.index:
             return False
         if applied > log.last_index:
             return False  # A persistent state machine can be ahead of a log that was repaired.
@@ -596,6 +643,8 @@ class Compactor:
         if fullness < 1:
             self._turn = None
             return False
+        if self._failure is not None:
+            return True  # Without further writes, another turn would never come.
         if self._turn is None:
             self._turn = self._turn_from(applied)
         return applied >= self._turn or fullness >= _FULLNESS_MAX
@@ -766,6 +815,8 @@ class Compactor:
             job.stream = state
         self._is_declined = state is None
         if state is None:
+            if not job.futures:
+                self._failure = _DECLINED
             self._retry_at = self._job_begun_at + _RETRY_DELAY
             reason = f"the log cannot be compacted: the state machine {NO_SNAPSHOT}"
             self._reject(job, ConfigurationError(reason), logging.ERROR)
@@ -813,6 +864,7 @@ class Compactor:
         write = self._log.begin_snapshot(index, context)
         snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
         self._waiting = snapshot
+        self._failure = None
         if job.install or self._ends_retention(job):
             self._retention.release(index)
         if not job.force and self._is_retained(index):

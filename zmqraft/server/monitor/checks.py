@@ -142,6 +142,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         object_checks.quotas,
         _disks,
         _discard,
+        _compaction,
         _settings,
         _clocks,
         _log_size,
@@ -847,6 +848,17 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
 
 def _lacks_state_machine(cluster: Cluster, peer: PeerResponse) -> bool:
     return _is_plain_log(peer) and any(cluster.state_machines.values())
+
+
+def _compaction(cluster: Cluster) -> Iterator[Finding]:
+    for peer in cluster.zmqraft_peers:
+        if peer.status.get("compactionFailing"):
+            yield Finding(
+                "compaction failing",
+                (peer.id,),
+                f"{peer.id} cannot compact its log{cluster.quote(peer.status['compactionWaitsFor'])}.",
+                "Fix that before the log fills the disk. A failed snapshot is retried every minute.",
+            )
 
 
 def _lost_data(cluster: Cluster) -> Iterator[Finding]:

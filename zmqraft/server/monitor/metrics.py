@@ -32,6 +32,7 @@ _GAUGES: Final = (
     ("updates_pending", "Number of updates awaiting a response from this leader.", "updatesPending"),
     ("request_ids", "Number of request IDs retained for deduplication.", "requestIds"),
     ("log_bytes", "Total size of the log entries that are still readable.", "logSize"),
+    ("compaction_failing", "Whether log compaction keeps failing, or can never run.", "compactionFailing"),
     ("disk_free_bytes", "Free space on the disk that holds the log.", "diskFree"),
     ("last_scrub_timestamp_seconds", "Unix time at which the last scrub finished.", "scrubbedAt"),
     ("damaged_files", "Number of files in which a scrub has found damage.", "damagedFiles"),
