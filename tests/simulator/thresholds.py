@@ -55,9 +55,11 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
     "server.engine.peers.copies": {"COPY_SIZE_MAX": (100, 700)},
     "server.engine.peers.outbound": {"_CHUNK_RETRIES_MAX": _COUNTS},
     "server.engine.peers.remote_peer": {"BATCH_SIZE_MIN": (100, 700)},
-    "server.host.compaction": {
+    "server.host.compaction_policy": {
         "_GAIN_MIN": _SIZES,
         "_ESTIMATE_MIN": _SIZES,
+    },
+    "server.host.compaction": {
         "_CHUNK_SIZE": (100, 700),
         "_IDS_PER_ITERATION": (3, 7, 20),
     },

@@ -20,6 +20,7 @@ from zmqraft.config.loading import load_settings
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.server.engine.disk_space import disk_size_needed
 from zmqraft.server.host import compaction
+from zmqraft.server.host.compaction_policy import SnapshotState
 from zmqraft.storage.fs.file_system import OsFileSystem
 
 KEEP_BYTES = int(os.environ.get("ZMQRAFT_KEEP_MIB", "4")) << 20
@@ -76,11 +77,8 @@ def is_settled(peer: ZmqRaft) -> bool:
     answers: list[bool] = []
 
     def check() -> None:
-        waiting = compactor._waiting
-        if waiting is None:
-            answers.append(not compactor._is_busy)
-        else:
-            answers.append(not compactor.capture_index and compactor._is_retained(waiting.index))
+        has_work = compactor.is_busy or compactor.policy.capture_index > peer.engine.log.snapshot.index
+        answers.append(not has_work and compactor.policy.state() in (SnapshotState.NONE, SnapshotState.RETAINED))
 
     peer.call_soon(check)
     wait_for(lambda: answers, "the peer's thread")

@@ -6,28 +6,11 @@ The peer keeps serving clients during all steps:
 2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
    For an external snapshot, it copies the file instead.
 3. Unless it is forced, it may become the *waiting snapshot*: it is kept, even across restarts, but does not
-   replace its entries yet. Usually, it waits until enough entries follow it (`Retention`). If a member may be a
-   zmq-raft peer, it also waits until all request ids up to its index have expired (the *prune index*). Such a peer does
-   not receive the ids with a snapshot, and could apply a retried update twice. A leader also waits for the followers
-   and clients that are still reading the entries (`LogReaders`).
+   replace its entries yet.
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
-After a restart, a waiting snapshot is *stale*: other code may have written it, such as a release that was rolled back
-since. So when the replay reaches its index, it is written again.
-
-Deleting data frees disk space only through a compaction, so writes must leave room for a snapshot. A peer that is low
-on space ignores the state machine's wish to retain entries, and takes a snapshot *early*: as soon as that frees space.
-
-An application's state machine does not report its size, so the size of its last snapshot serves as the estimate. The
-next snapshot is due when the log has grown by that size. So snapshots cost about as many disk writes as the log does.
-
-A snapshot can pause its peer. All members have the same log and thresholds, so they would pause together, and no quorum
-would be left. So a member whose snapshot is due waits for its *turn*: a log index that no other member uses.
-
-A peer that catches up applies a *backlog* faster than the periodic check notices. A snapshot at its end would keep the
-whole backlog until ``keepBytes`` more follow. So with a number in ``keepBytes``, the index of the capture is chosen
-before the entries are applied.
+`CompactionPolicy` decides when a snapshot is due, and how long it waits. `Compactor` runs the jobs.
 
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
@@ -43,7 +26,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -51,13 +34,12 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PeersValue, SnapshotBase, SnapshotContext
-from zmqraft.api.snapshot import is_marker
-from zmqraft.constants import DISCARD_MARKER, SMALL_INDEX_FILE_SIZE
+from zmqraft.constants import DISCARD_MARKER
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.host.retention import LogGrowth, Retention, splits_large_file, why_discard_frees_nothing
+from zmqraft.server.host.compaction_policy import Blocker, CompactedMachine, CompactionPolicy, SnapshotState
 from zmqraft.storage import FileLog, SnapshotFile
 from zmqraft.storage.log.store_log import StoreLog
 
@@ -65,18 +47,8 @@ logger = get_logger(__name__)
 
 #: Seconds between checks for due work. A check waits for an iteration that runs anyway, but for at most one interval.
 _CHECK_INTERVAL = 1.0
-#: Seconds before an automatic snapshot is retried after a failure.
-_RETRY_DELAY = 60.0
 #: Seconds after which an unfinished generator is reported. The log grows meanwhile.
 _OVERDUE_DELAY = 300.0
-#: The bytes that a snapshot must free to be taken early, while the disk is nearly full.
-_GAIN_MIN = 1 << 20
-#: Minimum seconds between early snapshots that free less than `_GAIN_MIN`. Only an automatic compaction takes those.
-_EARLY_INTERVAL = 10.0
-#: The minimum size in bytes that a snapshot is assumed to need, if the state machine does not report its size.
-_ESTIMATE_MIN = 1 << 20
-#: At this multiple of a threshold, a snapshot no longer waits for its turn. Entries may have become much larger.
-_FULLNESS_MAX = 1.5
 #: The value of `Compactor._next_check` that asks for a check at the next tick.
 _AT_ONCE = -math.inf
 #: The size of each write to a snapshot, in bytes.
@@ -88,12 +60,6 @@ _PAUSE_RATIO = 2.0
 #: The number of request ids copied per iteration, which takes about a millisecond.
 _IDS_PER_ITERATION = 32768
 
-_RETAINED_ON_FULL_DISK = (
-    "data.compact.keepBytes retains its entries, although the disk is nearly full. If the state is in memory, restart "
-    "the peer with the same release to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers "
-    "lose them all"
-)
-_DECLINED = "the state machine has provided no snapshot"
 #: The end of the error message about a state machine that provides no snapshot.
 NO_SNAPSHOT = 'does not implement snapshot(), or that returned None or yielded nothing; for an empty state, use b""'
 
@@ -139,31 +105,6 @@ class CompactionHost(Protocol):
         """Report that the log now starts after ``index``."""
 
 
-class CompactedMachine(Protocol):
-    """The members of `HostedMachine` that decide when to compact."""
-
-    has_state: bool
-    has_snapshots: bool
-
-    def log_fullness(self, wall_seconds: float) -> float:
-        """See `HostedMachine.log_fullness`."""
-
-    def snapshot_size(self) -> int:
-        """See `HostedMachine.snapshot_size`."""
-
-    def retention_reason(self, index: int, wall_seconds: float) -> str | None:
-        """See `HostedMachine.retention_reason`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Blocker:
-    """Why the log cannot be compacted now."""
-
-    text: str
-    #: Whether an operator must act. A normal wait ends by itself.
-    is_failure: bool = False
-
-
 class _RejectedError(Exception):
     """Ends a job that cannot run. The reason is in ``__cause__``; `Compactor._reject` has logged it if necessary."""
 
@@ -183,7 +124,7 @@ class _Compaction:
     #: The state machine's generator, which must be closed however the job ends.
     stream: ChunkStream | None = None
     is_overdue: bool = False
-    #: The index and the state that were captured at `Compactor.capture_index`.
+    #: The index and the state that were captured at `CompactionPolicy.capture_index`.
     replayed: tuple[int, CapturedState | Exception] | None = None
 
     def fail(self, error: BaseException) -> None:
@@ -212,19 +153,11 @@ class Compactor:
         self._id = settings.id
         self._host = host
         self._machine = machine
-        # The size that the state machine reported for the latest snapshot, if this process has written it. Otherwise 0.
-        self._saved_size = 0
-        # The size that was expected for the latest snapshot when its state was captured.
-        self._captured_size = 0 if waiting is None else waiting.size
-        compact = settings.data.compact
-        self._compact = compact
+        self.policy = CompactionPolicy(engine, machine, waiting, host.wall_seconds)
+        #: Whether the compaction keeps failing, or can never run.
+        self.is_failing = False
+        self._compact = settings.data.compact
         self._old_files_max = settings.old_files_max
-        is_enabled = settings.request_id_ttl is not None and bool(compact.after_bytes or compact.after_entries)
-        # Whether the compactor decides when to compact, by the size of the log. An exclusive state machine, such as
-        # that of replicated objects, makes this decision itself.
-        self._is_automatic = is_enabled and (machine.has_snapshots or compact.discard) and not engine.is_exclusive
-        self._growth = LogGrowth(engine.log)
-        self._retention = Retention(engine.log, compact)
         self._external_path = settings.data.compact_install_path
         self._engine = engine
         self._log = engine.log
@@ -232,28 +165,10 @@ class Compactor:
         # The configuration in effect before the first log entry, and its index.
         index, configuration = engine.raft.configurations.base
         self._base = (configuration, index)
-        # The waiting snapshot, which is complete, but has not replaced its entries yet.
-        self._waiting = waiting
-        #: The index at which the host must capture the state, or 0. The state machine's thread may read this.
-        self.capture_index = 0
-        # The index of the last snapshot known to have no state. That snapshot can be replaced even if it gets damaged.
-        self._marker_index = 0
         # The job in progress.
         self._job: _Compaction | None = None
         # When to look for due work. See also `_is_check_requested` and `_job_begun_at`.
         self._next_check = _AT_ONCE
-        # No automatic snapshot begins before this time, because the last one has failed.
-        self._retry_at = -math.inf
-        # Why the last automatic snapshot has failed, until another one succeeds or none is needed.
-        self._failure: str | None = None
-        #: Whether the compaction keeps failing, or can never run.
-        self.is_failing = False
-        # When the last automatic snapshot was begun.
-        self._begun_at = -math.inf
-        # The index at which the snapshot that is due begins, or None if none is due.
-        self._turn: int | None = None
-        # Whether the state machine has provided no snapshot when it was last asked.
-        self._is_declined = False
         # The last rejection that was logged.
         self._last_logged = ""
         # The attempt id and the outcome of the latest ForceSnapshot request.
@@ -262,30 +177,9 @@ class Compactor:
         self._lock = threading.RLock()
         self._requests: deque[_Compaction] = deque()
         self._closed = threading.Event()
-        if compact.promised_size is not None and not self._is_automatic:
-            logger.warning("%s: data.compact.keepBytes does not bound the log: %s", self._id, self._why_not_automatic())
-
-    def _why_not_automatic(self) -> str:
-        if self._engine.is_exclusive:
-            return "replicated objects use objectLimits.historySize instead"
-        if self._machine.has_snapshots or self._compact.discard:
-            return "automatic compaction is off, because requestIdTtl or data.compact.afterBytes is null"
-        if self._machine.has_state:
-            return "the state machine does not implement snapshot() and restore()"
-        return "a peer without a state machine deletes entries only if data.compact.discard is true"
-
-    def resume_after(self, stored_index: int) -> None:
-        """Set `capture_index` for an application's state machine that replays the entries after ``stored_index``."""
-        if self._waiting is not None and stored_index < self._waiting.index:
-            self.capture_index = self._waiting.index
-        if self._is_automatic and self._compact.promised_size and self._log.shortage(self.reserved_size):
-            # No further writes can end the wait. Only a replay can capture a state that enough entries already follow.
-            index = self._retention.last_to_discard(self._log.last_index)
-            if index > max(stored_index, self._log.snapshot.index):
-                self.capture_index = index
 
     def on_replayed(self, index: int, state: CapturedState | Exception) -> None:
-        """Write the state at `capture_index` to a snapshot, which replaces any stale one."""
+        """Write the state at the policy's `capture_index` to a snapshot, which replaces any stale one."""
         stream = state if isinstance(state, ChunkStream) else None
         with self._lock:
             self._requests.appendleft(_Compaction(stream=stream, replayed=(index, state)))
@@ -293,8 +187,7 @@ class Compactor:
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
         context = self._log.snapshot.context
-        self._saved_size = 0
-        self._turn = None
+        self.policy.on_log_replaced()
         if context.peers is not None:
             self._base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         else:
@@ -322,7 +215,7 @@ class Compactor:
         if future is None or attempt != known_attempt:
             if future is not None and not future.done():
                 return None, "another forced snapshot is in progress; try again later"
-            if refusal := self._refusal_to_force():
+            if refusal := self.policy.refusal_to_force():
                 return None, refusal
             future = self.request(force=True, install=False, rewrite=True)
             self._forced = (attempt, future)
@@ -331,20 +224,6 @@ class Compactor:
         if (error := future.exception()) is not None:
             return None, f"{type(error).__name__}: {error}"
         return future.result(), ""
-
-    def _refusal_to_force(self) -> str | None:
-        if not (self._machine.has_snapshots or self._compact.discard):
-            return (
-                "its state machine does not implement snapshot() and restore(); it needs both to start from a snapshot"
-            )
-        if not self._engine.raft.is_admitted or self._engine.last_applied == 0:
-            return "it has not caught up with its cluster yet; see zmqraft doctor"
-        if legacy_members := self._engine.zmq_raft_members():
-            return (
-                f"{' and '.join(legacy_members)} might be running zmq-raft, which could then apply a retried update "
-                "twice; start all members with zmqraft, or remove the others"
-            )
-        return None
 
     def close(self) -> None:
         """Abort any snapshot in progress, and fail all futures with ClosedError. Idempotent.
@@ -357,7 +236,7 @@ class Compactor:
             if self._job is not None:
                 jobs.append(self._job)
             self._requests.clear()
-        self._waiting = None  # Its file is closed when it is garbage-collected.
+        self.policy.waiting = None  # Its file is closed when it is garbage-collected.
         for job in jobs:
             self._close_stream(job)
             job.fail(ClosedError(f"peer {self._id} is closed"))
@@ -365,29 +244,21 @@ class Compactor:
     @property
     def reserved_size(self) -> int:
         """The disk space that writes must leave for the next snapshot, in bytes."""
-        in_progress = self._job is not None or self._waiting is not None or self._is_check_requested
-        # The snapshot of a compaction in progress occupies some of the reserved space. It is subtracted, so that it
-        # does not cause a disk shortage. During a shortage, it is not subtracted, so that it does not end one either.
-        occupied = 0
-        # But a snapshot that waits for a number in ``keepBytes`` stays until there are further writes.
-        is_held = self._is_automatic and self._waiting is not None and bool(self._compact.promised_size)
-        if in_progress and (self._has_space or is_held):
-            occupied = self._captured_size
-            if self._is_automatic and self._job is None and self._waiting is not None:
-                # That snapshot may wait for a long time, and then frees only the space of the previous one.
-                occupied = min(occupied, self._log.snapshot.size)
-        return max(self._expected_size() - occupied, 0)
+        return self.policy.reserved_size(has_job=self._job is not None, is_between_jobs=self._is_check_requested)
 
-    def _expected_size(self) -> int:
-        """Return the approximate bytes of the next snapshot, or 0 if none is planned."""
-        if not self._is_automatic or self._is_declined:
-            return self._machine.snapshot_size()
-        return max(self._estimated_size(), _ESTIMATE_MIN)
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job is requested or running."""
+        return bool(self._requests) or self._job is not None
 
-    def _estimated_size(self) -> int:
-        """Return the bytes of the next snapshot if the state has kept its size since the last one."""
-        latest = self._waiting or self._log.snapshot
-        return latest.size + self._log.request_index.packed_size
+    def plan_backlog(self, now: float) -> None:
+        """Call `CompactionPolicy.plan_backlog`, unless a job may write a snapshot first."""
+        if not self.is_busy:
+            self.policy.plan_backlog(now)
+
+    def unplanned_limits(self, now: float) -> tuple[float, float]:
+        """Return `CompactionPolicy.unplanned_limits`, or no limits while nothing can be planned."""
+        return (math.inf, math.inf) if self.is_busy else self.policy.unplanned_limits(now)
 
     def tick(self, now: float) -> float:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
@@ -399,17 +270,12 @@ class Compactor:
         self._readers.tick(now)
         if self._job is None and self._is_check_due(now):
             self._next_check = now + _CHECK_INTERVAL
-            self._report(self._blocker())
+            self._report(self.policy.blocker())
             self._begin_next(now)
         if self._job is not None:
             self._report_if_overdue(self._job, now)
             return math.inf
         return self._next_check + _CHECK_INTERVAL
-
-    @property
-    def _has_space(self) -> bool:
-        """Whether the disk has no shortage."""
-        return self._engine.spare_size == math.inf
 
     @property
     def _is_check_requested(self) -> bool:
@@ -437,13 +303,14 @@ class Compactor:
         self.is_failing = blocker is not None and blocker.is_failure
 
     def _begin_next(self, now: float) -> None:
-        waiting = self._waiting
+        waiting = self.policy.waiting
         if waiting is not None and self._requests and self._ends_retention(self._requests[0]):
-            self._retention.release(waiting.index)
-        if waiting is not None and self._is_superseded(waiting.index):
+            self.policy.retention.release(waiting.index)
+        state = self.policy.state()
+        if state is SnapshotState.SUPERSEDED:
             self._begin(_Compaction(), lambda _: self._discard_waiting())
-        elif waiting is not None and not self._must_wait(waiting.index):
-            self._begin(_Compaction(), partial(self._install_waiting, snapshot=waiting))
+        elif state is SnapshotState.READY:
+            self._begin(_Compaction(), self._install_waiting)
         elif self._requests and not self._must_follow_capture(self._requests[0]):
             with self._lock:
                 job = self._requests.popleft()
@@ -452,7 +319,7 @@ class Compactor:
             # Deleting old files comes before the next snapshot. On a nearly full disk, a snapshot may always be due,
             # so the opposite order would never delete them.
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
-        elif waiting is None and self._take_due_snapshot(now):
+        elif state is SnapshotState.NONE and self.policy.take_due_snapshot(now):
             self._begin(_Compaction(), self._compact_now)
         elif self._compact.watch:
             self._begin(_Compaction(install=True), self._install)
@@ -481,9 +348,7 @@ class Compactor:
         except BaseException as error:
             if not job.is_critical and not job.futures:
                 logger.error("%s: cannot write a snapshot: %s", self._id, error, exc_info=error)
-                # The status is public, and the text of an exception may quote the application's data.
-                self._failure = f"the last snapshot has failed with {type(error).__name__}; see the log of this peer"
-                self._retry_at = self._job_begun_at + _RETRY_DELAY
+                self.policy.on_failed(error, self._job_begun_at)
             self._end(job)
             job.fail(error)
             if job.is_critical:
@@ -516,64 +381,6 @@ class Compactor:
             logger.log(level, "%s: %s", self._id, error)
         raise _RejectedError from error
 
-    def _blocker(self) -> Blocker | None:
-        """Return why the log cannot be compacted yet, or None if it can."""
-        # This call also probes the members for zmq-raft. Make it even if no snapshot is waiting, so that the answer is
-        # known by the time it is needed.
-        self._engine.zmq_raft_members()
-        if self._failure is not None:
-            return Blocker(self._failure, is_failure=True)
-        if self._waiting is None:
-            return self._why_none_begins()
-        index = self._waiting.index
-        if self.capture_index or self._is_superseded(index):
-            return None  # These are normal steps of a compaction.
-        if self._is_retained(index):
-            return None if self._has_space else Blocker(_RETAINED_ON_FULL_DISK, is_failure=True)
-        reason = self._reason_to_wait(index)
-        return None if reason is None else Blocker(reason)
-
-    def _why_none_begins(self) -> Blocker | None:
-        """Return what would prevent the next automatic snapshot, if anything."""
-        compact = self._compact
-        if compact.discard and (reason := self._discard_blocker()) is not None:
-            size = self._growth.size(self._log.snapshot.index, min(self._engine.last_applied, self._log.last_index))
-            return Blocker(reason, is_failure=size > (compact.promised_size or 0))
-        has_own_snapshots = self._machine.has_snapshots or self._engine.is_exclusive or compact.discard
-        has_external_snapshots = compact.watch or compact.state.path is not None
-        if compact.promised_size and not (has_own_snapshots or has_external_snapshots):
-            return Blocker(f"data.compact.keepBytes is set, but {self._why_not_automatic()}", is_failure=True)
-        if self._is_declined:
-            return Blocker(_DECLINED)
-        size = self._estimated_size() if compact.discard else self._expected_size()
-        if size > 0 and size >= self._engine.spare_size:
-            return Blocker(f"a snapshot of about {size:,} bytes does not fit; enlarge the disk", is_failure=True)
-        return None
-
-    def _discard_blocker(self) -> str | None:
-        """Return why a plain log does not discard entries by itself, or None."""
-        refusal = self._refusal_to_discard()
-        if refusal is not None or self._has_space:
-            return refusal
-        return why_discard_frees_nothing(self._log, self._engine.settings, self._engine.last_applied)
-
-    def _refusal_to_discard(self) -> str | None:
-        """Return why a plain log must not discard entries, or None."""
-        if legacy_members := self._engine.zmq_raft_members():
-            return f"no entries are discarded, because {' and '.join(legacy_members)} might be running zmq-raft"
-        snapshot = self._waiting or self._log.snapshot
-        try:
-            if snapshot.index == self._marker_index or is_marker(snapshot):
-                self._marker_index = snapshot.index
-                return None
-        except StorageError as error:
-            return f"no entries are discarded, because the snapshot is unreadable: {error}"
-        return "no entries are discarded, because the log has the snapshot of a state machine"
-
-    def _is_superseded(self, index: int) -> bool:
-        """Return whether a leader's snapshot takes the place of the waiting one at ``index``."""
-        return index <= self._log.snapshot.index or self._engine.is_receiving_snapshot
-
     def _ends_retention(self, job: _Compaction) -> bool:
         """Return whether a job is a request to which the default retention yields."""
         is_plain_request = bool(job.futures) and not (job.force or job.install)
@@ -581,191 +388,7 @@ class Compactor:
 
     def _must_follow_capture(self, job: _Compaction) -> bool:
         """Return whether a request must wait for an imminent capture, so that two snapshots do not overlap."""
-        return job.replayed is None and self._is_capture_planned and self.capture_index <= self._backlog_end
-
-    def _must_wait(self, index: int) -> bool:
-        return self.capture_index != 0 or self._is_retained(index) or self._reason_to_wait(index) is not None
-
-    def _is_retained(self, index: int) -> bool:
-        engine = self._engine
-        if engine.is_exclusive:
-            return False  # See `CompactedMachine.retention_reason`.
-        return self._retention.retains(index, engine.last_applied, has_space=self._has_space)
-
-    def _reason_to_wait(self, index: int) -> str | None:
-        """Return why compaction up to ``index`` must wait, apart from `Retention`, or None."""
-        if index > self._engine.last_applied:
-            return f"the state machine must apply the entries up to {index} first"
-        if index > self._log.prune_index:
-            legacy_members = self._engine.zmq_raft_members()
-            if legacy_members:
-                names = " and ".join(legacy_members)
-                return (
-                    f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
-                )
-        if self._has_space:
-            reason = self._machine.retention_reason(index, self._host.wall_seconds())
-            if reason is not None:
-                return reason
-        # Estimate the size of a snapshot that a reader may have to copy. Followers copy the log's current snapshot.
-        # Observers copy a recent state, whose size is closer to that of the waiting snapshot.
-        size = self._log.snapshot.size
-        if self._waiting is not None:
-            size = max(size, self._waiting.size)
-        return self._readers.retention_reason(index, size, has_space=self._has_space)
-
-    def _take_due_snapshot(self, now: float) -> bool:
-        """Return whether an automatic snapshot is due. If so, the caller must begin it."""
-        if self._is_capture_planned or self._is_suspended(now):
-            return False
-        if not self._is_due(now):
-            self._failure = None
-            return False
-        self._begun_at = now
-        self._turn = None
-        return True
-
-    def _is_due(self, now: float) -> bool:
-        """Return whether to take a snapshot without a request."""
-        log = self._log
-        applied = self._engine.last_applied
-        if applied <= log.snapshot.index:
-            return False
-        if applied > log.last_index:
-            return False  # A persistent state machine can be ahead of a log that was repaired.
-        if self._compact.discard:
-            return self._is_automatic and self._is_discard_due(applied)
-        if not self._has_space:
-            size = self._expected_size()
-            if size > 0:
-                return self._is_due_early(now, applied, size)
-        fullness = self._log_fullness(applied)
-        if fullness < 1:
-            self._turn = None
-            return False
-        if self._failure is not None:
-            return True  # Without further writes, another turn would never come.
-        if self._turn is None:
-            self._turn = self._turn_from(applied)
-        return applied >= self._turn or fullness >= _FULLNESS_MAX
-
-    def _is_suspended(self, now: float) -> bool:
-        """Return whether no automatic snapshot may begin, however long the log is."""
-        is_unsupported = self._is_declined and not self._machine.has_snapshots
-        return is_unsupported or now < self._retry_at or self._engine.is_receiving_snapshot
-
-    def _turn_from(self, index: int) -> int:
-        """Return this member's turn for a snapshot that is due at ``index``."""
-        members = self._engine.raft.configuration.urls
-        return next_turn(self._id, members, index, interval=index - self._log.snapshot.index)
-
-    def _due_size(self) -> int:
-        """Return the bytes of entries after which the next snapshot is due."""
-        # No snapshot begins while another one waits. It must not be overdue by then, or it would skip its turn.
-        return max(self._compact.after_bytes or 0, self._estimated_size(), self._compact.promised_size or 0)
-
-    def _is_discard_due(self, applied: int) -> bool:
-        """Return whether a plain log has enough entries to discard. That pauses nothing, so it needs no turn."""
-        compact = self._compact
-        snapshot_index = self._log.snapshot.index
-        excess_size = self._growth.size(snapshot_index, applied) - (compact.promised_size or 0)
-        if excess_size <= 0 or self._discard_blocker() is not None:
-            return False
-        if not self._has_space:
-            fits = self._estimated_size() < self._engine.spare_size
-            return fits and self._retention.last_to_discard(applied) > snapshot_index
-        # The disk shrinks by whole files. But a marker has the request ids, which may be larger than a file.
-        step_size = max(min(compact.after_bytes or math.inf, SMALL_INDEX_FILE_SIZE), self._estimated_size())
-        if excess_size < step_size and compact.after_entries is None:
-            return False
-        index = self._retention.last_to_discard(applied)
-        if splits_large_file(self._log, self._engine.settings, index):
-            return False  # That frees nothing, and the disk may fill before the rest of the file can go.
-        step_count = max(excess_size / step_size, (index - snapshot_index) / (compact.after_entries or math.inf))
-        # A reader that has just begun at the oldest entry gets one more step to pull ahead.
-        step_count_min = 2 if self._readers.is_needed(index) else 1
-        return index > snapshot_index and step_count >= step_count_min
-
-    def _log_fullness(self, applied: int) -> float:
-        """Return the growth of the log as a fraction of the nearest threshold."""
-        compact = self._compact
-        fullness = self._machine.log_fullness(self._host.wall_seconds())
-        if self._is_automatic and compact.after_bytes is not None:
-            fullness = max(fullness, self._growth.size(self._log.snapshot.index, applied) / self._due_size())
-        if compact.after_entries is not None:
-            fullness = max(fullness, (applied - self._log.snapshot.index) / compact.after_entries)
-        return fullness
-
-    def _is_due_early(self, now: float, applied: int, size: int) -> bool:
-        """Return whether a snapshot of ``size`` bytes fits on a nearly full disk, and would free enough space."""
-        gain = self._growth.size(self._log.snapshot.index, applied)
-        if self._is_automatic:
-            # A small gain is also worth a snapshot now and then. Only whole files are deleted, so even one entry after
-            # the last snapshot can keep a large file on the disk.
-            is_useful = gain >= _GAIN_MIN or now >= self._begun_at + _EARLY_INTERVAL
-        else:
-            # If the state has shrunk, replacing the last snapshot frees space, too.
-            previous_size = self._saved_size or self._log.snapshot.size
-            is_useful = gain + previous_size - size >= _GAIN_MIN
-        # A snapshot that does not fit would fill the disk, which stops the peer.
-        return is_useful and size < self._engine.spare_size
-
-    # --- backlogs -----------------------------------------------------------------------------------------------------
-
-    def plan_backlog(self, now: float) -> None:
-        """Set `capture_index` if a snapshot is due within the committed entries that the host has yet to submit."""
-        if self._plans_captures(now) and self._backlog_end > self._engine.submitted_index:
-            self._plan_capture()
-
-    def unplanned_limits(self, now: float) -> tuple[float, float]:
-        """Return the bytes and the index below which the commit loop may submit entries without `plan_backlog`."""
-        if not self._plans_captures(now):
-            return math.inf, math.inf
-        size = self._submitted_size(self._log.snapshot.index)
-        if self._turn is None:
-            return self._due_size() - size, math.inf
-        return self._due_size() * _FULLNESS_MAX - size, self._turn
-
-    def _plans_captures(self, now: float) -> bool:
-        compact = self._compact
-        if not compact.promised_size or not compact.after_bytes or compact.discard:
-            return False
-        return self._is_automatic and not self._is_suspended(now) and not self._is_busy
-
-    def _submitted_size(self, index: int) -> int:
-        """Return the bytes of the submitted entries after ``index``."""
-        return self._growth.size(index, min(self._engine.submitted_index, self._log.last_index))
-
-    @property
-    def _is_busy(self) -> bool:
-        """Whether a compaction is requested, planned, running or waiting."""
-        return bool(self._requests) or self._is_capture_planned or self._job is not None or self._waiting is not None
-
-    @property
-    def _backlog_end(self) -> int:
-        return min(self._engine.raft.commit_index, self._engine.raft.synced_index)
-
-    @property
-    def _is_capture_planned(self) -> bool:
-        return self.capture_index > self._log.snapshot.index
-
-    def _plan_capture(self) -> None:
-        first = self._engine.submitted_index + 1
-        last = self._backlog_end
-        due_size = self._due_size()
-        size = self._growth.size(self._log.snapshot.index, last)
-        if size < due_size:
-            return
-        if self._turn is None:
-            due_index = self._retention.first_to_reach(due_size, last)
-            self._turn = self._turn_from(max(due_index, first))
-        index = self._turn
-        if size >= due_size * _FULLNESS_MAX:
-            index = min(index, self._retention.first_to_reach(due_size * _FULLNESS_MAX, last))
-        if index <= last:
-            # Of the snapshots that ``keepBytes`` of entries already follow, only the last is worth writing.
-            self.capture_index = max(index, first, self._retention.last_to_discard(last))
-            self._turn = None
+        return job.replayed is None and self.policy.is_capture_imminent
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -775,10 +398,10 @@ class Compactor:
 
     def _discard_waiting(self) -> _Steps:
         """Delete the waiting snapshot, if any, because writes leave no room for a third snapshot."""
-        self.capture_index = 0
-        if self._waiting is not None:
-            discarded = [self._waiting]
-            self._waiting = None
+        self.policy.capture_index = 0
+        if self.policy.waiting is not None:
+            discarded = [self.policy.waiting]
+            self.policy.waiting = None
             yield self._log.discard_snapshot
             yield discarded.clear  # This closes the file, which is slow.
         return self._log.snapshot.index
@@ -786,25 +409,25 @@ class Compactor:
     def _compact_now(self, job: _Compaction) -> _Steps:
         if job.replayed is not None:
             index, state = job.replayed
-            if index != self.capture_index:
+            if index != self.policy.capture_index:
                 return index  # A forced or received snapshot has come first.
             yield from self._discard_waiting()
         elif self._compact.discard:
             return (yield from self._discard_entries(job))
-        elif self._waiting is not None and not job.force:
+        elif self.policy.waiting is not None and not job.force:
             # Keep the waiting snapshot. If each request replaced it, no snapshot might get old enough to be used.
-            return self._waiting.index
+            return self.policy.waiting.index
         else:
             index, state = yield None  # This captures the state; see `_Steps`.
         return (yield from self._compact_from_state(job, index, state))
 
     def _discard_entries(self, job: _Compaction) -> _Steps:
         """Replace the oldest entries of a plain log with a marker."""
-        if (refusal := self._refusal_to_discard()) is not None:
+        if (refusal := self.policy.refusal_to_discard()) is not None:
             self._reject(job, ConfigurationError(refusal))
         index = min(self._engine.last_applied, self._log.last_index)
         if not job.force:
-            index = self._retention.last_to_discard(index)
+            index = self.policy.retention.last_to_discard(index)
         job.force = True  # Nothing is left to wait for.
         return (yield from self._compact_from_state(job, index, DISCARD_MARKER))
 
@@ -813,23 +436,20 @@ class Compactor:
             raise state
         if isinstance(state, ChunkStream):
             job.stream = state
-        self._is_declined = state is None
+        self.policy.on_captured(is_declined=state is None, begun_at=self._job_begun_at, is_requested=bool(job.futures))
         if state is None:
-            if not job.futures:
-                self._failure = _DECLINED
-            self._retry_at = self._job_begun_at + _RETRY_DELAY
             reason = f"the log cannot be compacted: the state machine {NO_SNAPSHOT}"
             self._reject(job, ConfigurationError(reason), logging.ERROR)
         if self._is_obsolete(job, index):
             return self._log.snapshot.index
-        self._captured_size = self._expected_size()
+        self.policy.on_write_begun()
         reported_size = self._machine.snapshot_size()
         yield from self._discard_waiting()
-        if job.rewrite or (self._is_automatic and not job.futures):
+        if job.rewrite or (self.policy.is_automatic and not job.futures):
             # The state may have outgrown its estimated size. Abort the snapshot then, before it fills the disk.
             state = _limited(state, self._log.spare_size())
         snapshot_index = yield from self._write(job, index, state)
-        self._saved_size = reported_size
+        self.policy.on_saved(reported_size)
         if job.rewrite and isinstance(self._log, FileLog):
             # Only an operator's request overrides ``keepFiles``. A scrub alone must not delete retained files.
             self._log.discard_damaged_file()
@@ -863,22 +483,23 @@ class Compactor:
             return self._log.snapshot.index
         write = self._log.begin_snapshot(index, context)
         snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
-        self._waiting = snapshot
-        self._failure = None
+        self.policy.on_written(snapshot)
         if job.install or self._ends_retention(job):
-            self._retention.release(index)
-        if not job.force and self._is_retained(index):
+            self.policy.retention.release(index)
+        if not job.force and self.policy.is_retained(index):
             return index
-        reason = None if job.force else self._reason_to_wait(index)
+        reason = None if job.force else self.policy.reason_to_wait(index)
         if reason is None:
             return (yield from self._replace_prefix(job, snapshot))
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
 
-    def _install_waiting(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
+    def _install_waiting(self, job: _Compaction) -> _Steps:
         """Replace the log prefix with a snapshot that may have waited for weeks, unless it is damaged by now."""
+        snapshot = self.policy.waiting
+        assert snapshot is not None
         is_intact = yield self._verify_waiting
-        if not is_intact or self._is_superseded(snapshot.index):
+        if not is_intact or self.policy.is_superseded(snapshot.index):
             return (yield from self._discard_waiting())
         return (yield from self._replace_prefix(job, snapshot))
 
@@ -912,7 +533,7 @@ class Compactor:
             self._engine.compact(snapshot)
             logger.info("%s: compacted the log up to entry %d", self._id, snapshot.index)
             self._host.on_compacted(snapshot.index)
-        self._waiting = None
+        self.policy.waiting = None
         index = self._log.snapshot.index
         # Dropping the last reference closes the file. That is slow, because the kernel then frees the file's blocks.
         yield replaced.clear
@@ -1009,7 +630,7 @@ class Compactor:
             return f"{label} must wait until the applied index exceeds {self._engine.last_applied}"
         if (log_term := log.term_at(index)) != term:
             raise ValueError(f"{label} belongs to another log: it has term {term}, but the log has term {log_term}")
-        reason = None if force else self._reason_to_wait(index)
+        reason = None if force else self.policy.reason_to_wait(index)
         if reason is not None:
             return f"{label} must wait: {reason}"
         return None
@@ -1017,22 +638,6 @@ class Compactor:
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
             self._external_path.unlink()
-
-
-def next_turn(member: str, members: Collection[str], index: int, interval: int) -> int:
-    """Return a member's first turn from ``index`` on, for a snapshot that is due after ``interval`` entries.
-
-    The wait is at most a quarter of the interval. Turns are multiples of a power of two, and their remainder by an odd
-    number identifies the member. So two members are at least a step apart, even if their intervals differ.
-    """
-    modulus = len(members) | 1
-    step_max = interval // (4 * modulus)
-    if member not in members or modulus == 1 or step_max == 0:
-        return index
-    step = 1 << (step_max.bit_length() - 1)
-    rank = sorted(members).index(member)
-    multiples = itertools.count(index + -index % step, step)
-    return next(turn for turn in multiples if turn % modulus == rank)
 
 
 def _limited(state: bytes | Iterable[bytes], size_max: float) -> Iterator[bytes]:
