@@ -104,16 +104,16 @@ class Pipeline:
         self.senders: Waiters = {}
         #: The callers that wait for all updates with lower numbers.
         self.flushers: Waiters = {}
-        #: The callers that wait for `is_ended`.
+        #: The callers that wait for `has_outcome`.
         self.closers: Waiters = {}
         #: The highest log index in the confirmed prefix.
         self.last_index = 0
         #: Whether new calls of ``send`` are refused. The pipeline then ends as soon as it is empty.
-        self.is_sealed = False
-        #: Whether the unconfirmed updates are being collected, or have been.
-        self.is_ending = False
+        self.refuses_sends = False
+        #: Whether even a waiting task is too late, because the unconfirmed updates are being collected, or have been.
+        self.is_queue_frozen = False
         #: Whether `failure` and `last_index` are final.
-        self.is_ended = False
+        self.has_outcome = False
         self.failure: ProducerError | None = None
         self._requester = requester
         self._session = requester.session
@@ -128,8 +128,8 @@ class Pipeline:
         self._started_size = 0
         # An estimate, because callers add to it without a lock. Each step corrects it.
         self._queued_size = 0
-        # Whether nothing more may be transmitted.
-        self._is_stopped = False
+        # Whether a batch has failed, so that nothing more may be transmitted.
+        self._has_failed_batch = False
         # A step is pending while these are equal. `CallQueue` explains why a flag would not work.
         self._step_count = 0
         self._scheduled_at_count = -1
@@ -138,7 +138,7 @@ class Pipeline:
 
     def _seal_in_child(self) -> None:
         """Keep a forked child from joining the queued updates of its parent, which no thread would send."""
-        self.is_sealed = True
+        self.refuses_sends = True
 
     # --- in any thread ----------------------------------------------------------------------------------------------
 
@@ -154,7 +154,7 @@ class Pipeline:
 
     def try_put(self, update: Update) -> bool:
         """Accept an update if that needs no wait, and return whether so."""
-        return not self.is_sealed and self.has_capacity() and self.put(next(self.numbers), update)
+        return not self.refuses_sends and self.has_capacity() and self.put(next(self.numbers), update)
 
     def try_join(self, data: object) -> bool:
         """Accept plain data if it can join queued updates, whose callers have made the costly check of the process."""
@@ -170,7 +170,7 @@ class Pipeline:
             self.queued[number] = update
             # The I/O thread reads these flags before the queue. So either it finds the update, or this call sees a
             # flag. If both happen, whoever removes the update decides.
-            is_late = self.is_ending if has_place else self.is_sealed
+            is_late = self.is_queue_frozen if has_place else self.refuses_sends
             return not (is_late and self.queued.pop(number, None))
         finally:
             self.schedule()
@@ -183,7 +183,7 @@ class Pipeline:
         """
         number = next(self.numbers)
         try:
-            if not self.is_sealed:
+            if not self.refuses_sends:
                 self.queued[number] = None
             yield number
         finally:
@@ -193,7 +193,7 @@ class Pipeline:
 
     def seal(self) -> None:
         """Refuse further updates, and end once the others are confirmed."""
-        self.is_sealed = True
+        self.refuses_sends = True
         self.schedule()
 
     def schedule(self) -> None:
@@ -205,7 +205,7 @@ class Pipeline:
 
     def on_exit(self) -> None:
         """See `zmqraft.client.io.endings.Writer`."""
-        if os.getpid() != self._process_id or self.is_ended:
+        if os.getpid() != self._process_id or self.has_outcome:
             return
         if count := self.pending_count:
             _log.warning("the process exits with %d update(s) pending, which may be lost; close the producer", count)
@@ -220,7 +220,7 @@ class Pipeline:
 
     def on_error(self, batch: _Batch) -> None:
         """Stop sending. The earlier updates continue, so that the failed one is the first that is unconfirmed."""
-        self._is_stopped = True
+        self._has_failed_batch = True
         self._cancel_after(batch)
         self.schedule()
 
@@ -232,18 +232,18 @@ class Pipeline:
 
     def _step(self, now: float) -> None:
         self._step_count += 1
-        if self.is_ended:
+        if self.has_outcome:
             return
         # These are read before the queue, which thus has every update that was sent before them.
-        is_sealed = self.is_sealed
+        refuses_sends = self.refuses_sends
         senders = self.senders.copy()
         flushers = self.flushers.copy()
         self._confirm()
         queued = self.queued.copy()
-        if not self._is_stopped:
+        if not self._has_failed_batch:
             self._start_queued(queued, now)
         has_failed = self._batches and self._batches[0].error is not None
-        is_complete = is_sealed and not self._batches and not queued
+        is_complete = refuses_sends and not self._batches and not queued
         if has_failed or is_complete:
             self._end(ClosedError("the producer is closed"))
             self._requester.close()
@@ -251,7 +251,7 @@ class Pipeline:
         oldest = self._batches[0].number if self._batches else next(iter(queued), math.inf)
         _wake(self.flushers, [number for number in flushers if number < oldest])
         free_count = self._count_max - self._started_count
-        if free_count > 0 and self._started_size < IN_FLIGHT_SIZE_MAX and not self._is_stopped:
+        if free_count > 0 and self._started_size < IN_FLIGHT_SIZE_MAX and not self._has_failed_batch:
             first_excess = next(itertools.islice(queued, free_count, None), math.inf)
             _wake(self.senders, [*itertools.takewhile(lambda number: number < first_excess, senders)])
 
@@ -298,20 +298,20 @@ class Pipeline:
         batch = _Batch(self, request, updates, number)
         self._batches.append(batch)
         self._started_size += batch.size
-        if not self._is_stopped:  # The session may have refused the previous batch at once.
+        if not self._has_failed_batch:  # The session may have refused the previous batch at once.
             self._session.start(request, now)
 
     def _end(self, reason: ClosedError) -> None:
         """Give up the pending updates, publish the outcome, and wake all callers. Idempotent."""
-        if self.is_ended:
+        if self.has_outcome:
             return
-        was_sealed = self.is_sealed
-        self.is_ending = True
-        self.is_sealed = True
+        was_closing = self.refuses_sends
+        self.is_queue_frozen = True
+        self.refuses_sends = True
         self._confirm()
         unconfirmed = [update for batch in self._batches for update in batch.to_resend()]
         unconfirmed += self._take([number for number, update in self.queued.copy().items() if update])
-        if unconfirmed or not was_sealed:
+        if unconfirmed or not was_closing:
             # A refusal is the cause only if it concerns the first unconfirmed update, which the owner may then drop.
             first_error = self._batches[0].error if self._batches else None
             cause = first_error or reason
@@ -323,7 +323,7 @@ class Pipeline:
             self._session.cancel(batch.request)
             batch.release()
         self._requester.driver.on_end = lambda _: None  # A reference cycle would keep `failure` and its updates.
-        self.is_ended = True
+        self.has_outcome = True
         for waiters in (self.senders, self.flushers, self.closers):
             _wake(waiters, [*waiters.copy()])
 
@@ -355,7 +355,7 @@ class ProducerBase(ClusterConstructors, ABC):
     @property
     def closed(self) -> bool:
         """Whether the producer accepts no more updates, because `close` has been called or it has failed."""
-        return self._pipeline.is_sealed
+        return self._pipeline.refuses_sends
 
     @abstractmethod
     def _new_signal(self) -> Signal:
@@ -392,12 +392,12 @@ class ProducerBase(ClusterConstructors, ABC):
         """Wait for capacity, and accept an update."""
         pipeline = self._pipeline
         has_place = number in pipeline.queued
-        if has_place or not pipeline.is_sealed:
+        if has_place or not pipeline.refuses_sends:
             if not await self._wait(pipeline.senders, number, self._seconds(timeout)):
                 raise await self._timeout_error("send() timed out, and has not accepted this update")
             if pipeline.put(number, update):
                 return
-        if pipeline.is_ending:
+        if pipeline.is_queue_frozen:
             await self._wait(pipeline.closers, number, math.inf)
         self._check_failure()
         raise ClosedError("the producer is closed, and has not accepted this update")
@@ -439,7 +439,7 @@ class ProducerBase(ClusterConstructors, ABC):
         seconds = min(deadline - self._now(), math.inf if limit_s is None else limit_s)
         if not await self._wait(pipeline.closers, next(pipeline.numbers), seconds):
             self._driver.post(self._give_up)
-            while not pipeline.is_ended:
+            while not pipeline.has_outcome:
                 await self._wait(pipeline.closers, next(pipeline.numbers), math.inf)
         return None if pipeline.failure is None else _own_copy(pipeline.failure)
 
@@ -459,7 +459,7 @@ class ProducerBase(ClusterConstructors, ABC):
         try:
             waiters[number] = signal
             pipeline.schedule()
-            while number in waiters and not pipeline.is_ended:
+            while number in waiters and not pipeline.has_outcome:
                 if self._now() >= deadline:
                     # A signal handler needs a limit, or the signal could not stop the process during an outage.
                     if has_limit or in_signal_handler():
@@ -481,7 +481,7 @@ class ProducerBase(ClusterConstructors, ABC):
             signal.set()
 
         self._driver.post(explain)
-        if not self._pipeline.is_ended:
+        if not self._pipeline.has_outcome:
             await signal.wait(self._now() + HANDLER_WAIT_S)
         self._check_failure()
         error = RequestTimeoutError(
