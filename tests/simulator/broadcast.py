@@ -10,6 +10,7 @@ from random import Random
 from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
 from zmqraft.api import PeerHandle
+from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import StatePersistence
@@ -70,7 +71,9 @@ class _Publisher(BroadcastStateMachine):
     def __init__(
         self, peer: SimulatedPeer, url: str, send: Callable[[list[bytes]], None], persistence: StatePersistence | None
     ) -> None:
-        super().__init__(url, persistence=persistence)
+        # The interval here only lets a heartbeat leave early, in a tick that is not due. The commit loop skips such
+        # ticks, so the trace would depend on it.
+        super().__init__(url, heartbeat_interval=0.0, persistence=persistence)
         self._now = peer.now
         self._send = send
 
@@ -81,4 +84,4 @@ class _Publisher(BroadcastStateMachine):
     def _publish(self, entries: EntryBatch | None) -> None:
         frames = [] if entries is None else entries.frames()
         self._send(Protocols.STATE_BROADCAST.encode_request(SECRET, self._term, self._last_applied, frames))
-        self._heartbeat_at = self._now() + self._heartbeat_interval
+        self._heartbeat_at = self._now() + BROADCAST_HEARTBEAT_INTERVAL
