@@ -132,6 +132,12 @@ class _Request:
     frames: Sequence[bytes]
     incarnation: int
     term: int
+    overflow_count: int
+
+
+def _overflow_count(peer: SimulatedPeer) -> int:
+    """Return the number of requests that a leadership transfer had no room for. Their clients must retry."""
+    return peer.running.dropped["too many requests during a transfer"]
 
 
 class ResponseTracker:
@@ -151,7 +157,9 @@ class ResponseTracker:
             self._last_ids[frames[1]] = request_id
         requests.pop(request_id, None)
         if peer.running.raft.is_leader:
-            requests[request_id] = _Request(request_id, frames, peer.incarnation, peer.running.raft.current_term)
+            requests[request_id] = _Request(
+                request_id, frames, peer.incarnation, peer.running.raft.current_term, _overflow_count(peer)
+            )
             if len(requests) > _REQUESTS_KEPT:
                 del requests[next(iter(requests))]
 
@@ -192,6 +200,7 @@ class ResponseTracker:
                 and (request.incarnation, request.term) == (peer.incarnation, engine.raft.current_term)
                 and engine.raft.is_leader
                 and not engine.transfer.in_progress
+                and request.overflow_count == _overflow_count(peer)
                 and not any(frames is request.frames for _, frames in peer.inbox)
             )
             if is_missing:
