@@ -108,7 +108,7 @@ class LogTail(NamedTuple):
     data_size_max: int
     #: The preallocated space. This and the next two fields are the inputs of `FileLog.needs_preallocation`.
     allocated: int
-    #: The preallocation step, or 0 if preallocation is disabled.
+    #: The preallocation step, or 0 if the file gets no further space.
     allocation_size: int
     #: The entry count at which the next file, the spare, must be created.
     spare_count: int
@@ -387,7 +387,7 @@ class FileLog(IndexedLog):
             data_size=file.data_size,
             data_size_max=min(limits.data_size_max - 1, allocated),
             allocated=allocated,
-            allocation_size=limits.allocation_size,
+            allocation_size=self._allocation_step,
             spare_count=spare_count,
             is_dirty=self._dirty,
             is_syncing=self._syncing.locked(),
@@ -490,15 +490,23 @@ class FileLog(IndexedLog):
         return spare is None or spare.first_index != newest.next_file_index
 
     @property
+    def _allocation_step(self) -> int:
+        """The preallocation step of the newest file, or 0 if preallocation is disabled or has nothing left to add."""
+        is_fully_allocated = self._files[-1].allocated >= self._limits.data_size_max
+        if is_fully_allocated:
+            return 0
+        return self._limits.allocation_size
+
+    @property
     def _needs_allocation(self) -> bool:
         """Whether the preallocated space is low, and less than the rest of the file is expected to need."""
         newest = self._files[-1]
         allocated = newest.allocated
         count = newest.count
         available = allocated - newest.data_size
-        step = self._limits.allocation_size
+        step = self._allocation_step
         if not step:
-            return False  # Preallocation is disabled.
+            return False
         if allocated < 0:
             return False  # The last allocation was partial, and has yet to be released.
         if 4 * available >= step:

@@ -273,6 +273,15 @@ def test_prepare_extends_allocation(disk: ProbeFileSystem) -> None:
     log.close()
 
 
+def test_fully_allocated_file_needs_no_preallocation(disk: ProbeFileSystem) -> None:
+    log = open_log(disk, allocation_size=400, data_size_max=500, capacity=64)
+    for index in range(1, 40):
+        log.append(batch(index, index))
+        log.preallocate()
+        assert not log.needs_preallocation
+    log.close()
+
+
 def test_writer_releases_partial_background_allocation(disk: ProbeFileSystem) -> None:
     log = open_log(disk, allocation_size=400, capacity=64)
     log.append(batch(1, 2))
