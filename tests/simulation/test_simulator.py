@@ -8,6 +8,7 @@ import sys
 import zlib
 from collections.abc import Iterable
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock
@@ -25,6 +26,7 @@ from simulator.machine import KeyValueMachine, encode_command
 from simulator.network import Network
 from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
 from simulator.run import OBJECTS, Workload, run_seed, shrink
+from simulator.thresholds import draw_thresholds
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
@@ -67,14 +69,14 @@ def fresh_seed() -> int:
 
 
 def check(seed: int, workload: Workload) -> None:
-    result = run_seed(seed, workload=workload)
+    result = run_seed(seed, workload=replace(workload, thresholds=None))
     options = "--objects " if workload is OBJECTS else ""
     assert result.violation is None, (
-        f"{result.message}\npython -m tests.simulator {options}--seeds 1 --first-seed {seed} --trace trace.txt"
+        f"{result.message}\nthresholds: {draw_thresholds(seed, has_applications=workload.has_applications)}\n"
+        f"python -m tests.simulator {options}--seeds 1 --first-seed {seed} --trace trace.txt"
     )
 
 
-@pytest.mark.quick("log")
 @pytest.mark.parametrize("workload", [Workload(), OBJECTS], ids=["log", "objects"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
     """Run 4 new seeds. `.ci/run` runs hundreds."""
@@ -198,7 +200,8 @@ def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path:
     assert found is not None
     trace = tmp_path / "trace.txt"
     with mutant.patch():
-        status = command.main(["--seeds", "1", "--first-seed", str(found.seed), "--no-shrink", "--trace", str(trace)])
+        options = ["--full-size", "--no-shrink", "--trace", str(trace)]
+        status = command.main(["--seeds", "1", "--first-seed", str(found.seed), *options])
     printed = capsys.readouterr().out
     assert status == 1
     assert f"--- seed {found.seed}: " in printed

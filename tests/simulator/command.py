@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from simulator.crossings import report_crossings
 from simulator.run import SUBSCRIBER_SHARE, RunResult, Workload, needed_thresholds, run_seed, shrink
 from zmqraft._accel import EXTENSIONS
 
@@ -29,6 +30,9 @@ _PROGRESS_INTERVAL_S = 10.0
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line, and return the exit status."""
     options = _parser().parse_args(arguments)
+    if options.crossings:
+        report_crossings(range(options.first_seed, options.first_seed + options.seeds), _workload(options))
+        return 0
     start = time.monotonic()
     totals: Counter[str] = Counter()
     failed: list[int] = []
@@ -72,6 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     kinds.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
     parser.add_argument("--no-loop", action="store_true", help="disable the commit loop (traces must not change)")
     parser.add_argument("--full-size", action="store_true", help="do not shrink internal thresholds")
+    parser.add_argument("--crossings", action="store_true", help="only report which thresholds the seeds cross")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
     parser.add_argument("--trace", metavar="FILE", help="write the full trace of the last failed seed")
     parser.add_argument("--no-shrink", action="store_true", help="do not minimize the faults of a failed seed")

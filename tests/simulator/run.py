@@ -21,6 +21,7 @@ from simulator.environment import Violation
 from simulator.fault_plan import Fault, draw_faults
 from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
+from simulator.idleness import check_idleness
 from simulator.plain import RETENTIONS, ProducingClient
 from simulator.subscribers import Subscribers, draw_stream_settings
 from simulator.thresholds import Thresholds, draw_thresholds, shrink_limits, shrunk
@@ -38,6 +39,8 @@ _APPLICATION_FAULTS_S = 1.5
 _FAULTS_EXTENSION_S = 10.0
 #: The number of updates after the recovery.
 _FINAL_UPDATES = 200
+#: The number of updates that a producer sends after the recovery.
+_FINAL_PRODUCED = 8
 #: The recovery time limit, in election timeouts.
 _LIVENESS_TIMEOUTS = 20
 #: Extra recovery time for the longer first election timeout after startup, in virtual seconds.
@@ -123,7 +126,9 @@ class Workload:
 
     def thresholds_of(self, seed: int) -> Thresholds:
         """Return the thresholds that are shrunk in the run of a seed."""
-        return draw_thresholds(seed) if self.thresholds is None else self.thresholds
+        if self.thresholds is not None:
+            return self.thresholds
+        return draw_thresholds(seed, has_applications=self.has_applications)
 
 
 _DEFAULT = Workload()
@@ -290,7 +295,9 @@ class _Run:
             if self._has_bursts:
                 self._check_steady_state()
             self.subscribers.finish()
+            self._check_producer()
             self._check_histories()
+            check_idleness(cluster, self._clients)
             return
         applications.stop_calling()
         operator = self.faults.operator
@@ -298,6 +305,7 @@ class _Run:
         cluster.run_until(self._is_settled, what="logs and membership to converge")
         self.subscribers.finish()
         applications.finish()
+        check_idleness(cluster)
 
     def _start_clients(self) -> None:
         cluster, random = self.cluster, self._random
@@ -367,6 +375,13 @@ class _Run:
         self._clients[0].burst(_FINAL_UPDATES)
         self.cluster.run(0.05)
         self.cluster.run_until(lambda: self._clients[0].is_idle, 10.0, "the last burst to complete")
+
+    def _check_producer(self) -> None:
+        """Check that a producer ends by itself. During the faults, one that hangs looks like an outage."""
+        client = self._clients[0]
+        client.produce(_FINAL_PRODUCED, in_flight=_FINAL_PRODUCED, lifetime_s=60.0)
+        self.cluster.run(0.001)
+        self.cluster.run_until(lambda: client.is_idle, 10.0, "the last producer to finish")
 
     def _is_settled(self) -> bool:
         cluster = self.cluster

@@ -29,6 +29,11 @@ _SIZES: Final = (16, 100, 700)
 #: A full queue drops requests, so with shorter queues, the recovery would exceed its time limit.
 _QUEUE_COUNTS: Final = (4, 16)
 _QUEUE_SIZES: Final = (600, 4000)
+#: A log file must have room for the largest entry.
+_FILE_SIZES: Final = (4000, 10_000)
+#: The same with replicated objects, whose first entries describe all classes.
+_OBJECT_FILE_SIZE: Final = 24_000
+FILE_SIZE: Final = ("storage.log.file_log:FileLog.open", "data_size_max")
 
 #: The small values of each threshold, by owner and name.
 THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
@@ -71,11 +76,16 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
         "_UNCONFIRMED_SIZE_MAX": _SIZES,
     },
     "storage.log.file_log": {"_FILLED_BATCH_SIZE_MAX": _SIZES, "_EARLY_ROLLOVER_SIZE": _SIZES},
-    "storage.log.file_log:FileLog.open": {"open_files_max": (2, 3), "tail_cache_size_max": (0, 1000, 4000)},
+    "storage.log.file_log:FileLog.open": {
+        "open_files_max": (2, 3),
+        "tail_cache_size_max": (0, 1000, 4000),
+        "data_size_max": _FILE_SIZES,
+    },
     "storage.log.index_file": {"_READ_SIZE": (100, 700), "_FILL_SIZE": (1024,)},
     "storage.log.scrub": {"_STEP_SIZE": (100, 700)},
     "storage.log.snapshots": {"_RECEIVED_SYNC_SIZE": _SIZES},
     "storage.log.tail_cache": {"_SUFFIX_COUNT_MAX": _COUNTS},
+    "storage.recovery.repair": {"_RUN_MAX": _COUNTS},
     "storage.state.raft_persistence:RaftPersistence.open": {"size_max": (400, 1000)},
     "replicated.caller.call_queue": {"CALLS_MAX": _COUNTS},
     "replicated.caller.direct": {"_SIZE_MAX": (4, 16)},
@@ -97,7 +107,7 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
 }
 
 
-def draw_thresholds(seed: int) -> Thresholds:
+def draw_thresholds(seed: int, *, has_applications: bool = False) -> Thresholds:
     """Return the thresholds that a seed shrinks."""
     share = Random(f"{seed} thresholds").choice(_SHARES)
     drawn = {}
@@ -107,6 +117,8 @@ def draw_thresholds(seed: int) -> Thresholds:
             random = Random(f"{seed} {owner} {name}")
             if random.random() < share:
                 drawn[owner, name] = random.choice(choices)
+    if has_applications and FILE_SIZE in drawn:
+        drawn[FILE_SIZE] = _OBJECT_FILE_SIZE
     return drawn
 
 
