@@ -227,7 +227,8 @@ class LogBase(ABC):
     @property
     def lacks_request_ids(self) -> bool:
         """Whether the snapshot lacks request ids that the log still retains. Snapshots from zmq-raft have no ids."""
-        return self.snapshot.requests_expired_until > self.requests_expired_until
+        # 1 is not a time: it marks a snapshot that a learner has downloaded with all of its ids.
+        return self.snapshot.requests_expired_until > max(self.requests_expired_until, 1)
 
     @property
     def prune_index(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 from collections.abc import Iterator
 from pathlib import Path
@@ -344,3 +345,13 @@ def test_snapshot_reads_are_verified_against_writes(sizes: list[int]) -> None:
                 snapshot.read(new.size - 5, 5)
     new.close()
     opened.close()
+
+
+def test_mark_of_a_downloaded_snapshot_does_not_stop_pruning() -> None:
+    with contextlib.closing(open_log(SimulatedDisk())) as log:
+        fill(log, 40)
+        compact_to(log, 30, SnapshotContext(request_ids=log.packed_requests(30), requests_expired_until=1), b"state")
+        remove = log.begin_prune()
+        assert remove is not None
+        remove()
+        assert ranges(log) == [(24, 31), (32, 39), (40, 40)]
