@@ -71,8 +71,8 @@ def validate_incoming(current: SnapshotBase, index: int, term: int, size: int, c
         )
     if not 0 <= context.requests_expired_until <= INTEGER_MAX:
         raise ValueError(f"a timestamp must be 0 to {INTEGER_MAX} s, not {context.requests_expired_until}")
-    # `add_packed` raises ValueError if the request ids are malformed. The index itself is not needed.
-    RequestIndex().add_packed(context.request_ids, index)
+    # `add_packed` raises ValueError if any request id is malformed. Up to index 0, it skips the slow indexing.
+    RequestIndex().add_packed(context.request_ids, 0)
 
 
 def encode_context(context: SnapshotContext) -> bytes:
