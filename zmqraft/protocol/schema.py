@@ -305,10 +305,11 @@ class Protocols:
         "index:nuint leader_id:json?",
     )
     #: Extension: the snapshot metadata that RequestEntries omits. The fields are named as in `SnapshotContext`.
+    #: The response has one page of the ids from ``first_index`` on.
     SNAPSHOT_REQUESTS: Final = FramesProtocol(
         "SnapshotRequests",
         constants.SNAPSHOT_REQUESTS,
-        "",
+        "first_index:uint?",
         "snapshot_index:uint requests_expired_until:uint request_ids:bytes removed:string*",
     )
     #: Extension: ask any member for its entries from ``first_index`` on, whether or not they are committed. The entries

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
+from unittest import mock
 
 import pytest
 
+from support.mutant import changed
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
+from zmqraft.backup.download import _request_head
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
-from zmqraft.protocol import new_request_id
-from zmqraft.server.engine.clients import backpressure
+from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.protocol.snapshot_requests import RECORD_SIZE
+from zmqraft.server.engine.clients import backpressure, requests
 from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
@@ -272,3 +277,69 @@ def test_replies_with_request_ids_are_limited(cluster: VirtualCluster, monkeypat
         cluster.request(leader.id, b"id", [SNAPSHOT_REQUESTS, SECRET])
     cluster.run(0.1)
     assert (len(cluster.client_replies[b"id"]), leader.running.dropped["too many unread replies"]) == (1, 2)
+
+
+# --- pages ------------------------------------------------------------------------------------------------------------
+
+PAGE_SIZE = 4 * RECORD_SIZE
+
+
+@pytest.fixture
+def source(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> Peer:
+    """A leader whose snapshot covers five pages of ids."""
+    monkeypatch.setattr(requests, "_SENT_IDS_SIZE_MAX", PAGE_SIZE)
+    leader = cluster.leader()
+    for number in range(20):
+        cluster.update(leader.id, b"data", new_request_id(cluster.wall - number))
+    cluster.run(0.5)
+    leader.compact(leader.running.last_applied)
+    return leader
+
+
+def ask_for_ids(cluster: VirtualCluster, *first_index: int) -> tuple[Any, ...]:
+    protocol = Protocols.SNAPSHOT_REQUESTS
+    cluster.request(cluster.leader().id, b"id", protocol.encode_request(SNAPSHOT_REQUESTS, SECRET, *first_index))
+    cluster.run(0.1)
+    (reply,) = cluster.client_replies.pop(b"id")
+    return protocol.decode_response(reply)
+
+
+@pytest.mark.parametrize("compacts", [False, True], ids=["one snapshot", "newer snapshot"])
+def test_learner_copies_all_pages(cluster: VirtualCluster, source: Peer, compacts: bool) -> None:
+    index = cluster.commit(b"later")
+    new = cluster.add("4", "123")
+    cluster.start(new.id)
+    cluster.run_until(lambda: new.running._catch_up.copied_size)
+    if compacts:
+        source.compact(index)
+    cluster.run_until(lambda: new.log.last_index >= index)
+    assert new.log.snapshot.index == source.log.snapshot.index
+    assert (new.log.requests_expired_until, new.log.packed_requests(index)) == (1, source.log.packed_requests(index))
+
+
+def test_backup_copies_all_pages(cluster: VirtualCluster, source: Peer) -> None:
+    client = mock.Mock()
+    client.request.side_effect = lambda _, first_index: ask_for_ids(cluster, first_index)
+    head = _request_head(client, mock.Mock(index=source.log.snapshot.index))
+    assert (head.requests_expired_until, head.request_ids) == (0, source.log.snapshot.context.request_ids)
+    assert client.request.call_count == 5
+
+
+def test_older_version_gets_a_cutoff_instead_of_a_page(cluster: VirtualCluster, source: Peer) -> None:
+    index, expired_until, page, _ = ask_for_ids(cluster)
+    assert (expired_until, page) == (source.log.request_index.latest_seconds(index), b"")
+
+
+def test_learner_copies_from_an_older_version(cluster: VirtualCluster) -> None:
+    cluster.commit(b"data")
+    cluster.transfer(None)  # The new leader's checkpoint has no id, so the learner asks for a second page.
+    cluster.run(1.0)
+    leader = cluster.leader()
+    index = leader.running.last_applied
+    leader.compact(index)
+    new = cluster.add("4", "123")
+    with changed(requests.ClientRequests, "_snapshot_requests", "first_index is None", "True")():
+        cluster.start(new.id)
+        cluster.run_until(lambda: new.log.snapshot.index)
+    assert new.running._catch_up._page_count == 2
+    assert new.log.packed_requests(index) == leader.log.packed_requests(index)

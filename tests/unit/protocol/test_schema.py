@@ -49,7 +49,7 @@ REQUESTS = {
     "TRANSFER_NOTICE": (b"zmqraft.transfer", b"secret", "01", 5, "02", "a reason"),
     "PEER_STATUS": (b"zmqraft.status", b"secret"),
     "READ_INDEX": (b"zmqraft.read", b"secret"),
-    "SNAPSHOT_REQUESTS": (b"zmqraft.requests", b"secret"),
+    "SNAPSHOT_REQUESTS": (b"zmqraft.requests", b"secret", 7),
     "COPY_ENTRIES": (b"zmqraft.copy", b"secret", 7, 9),
     "COPY_SNAPSHOT": (b"zmqraft.copy-snapshot", b"secret", 4096),
     "DISK_NOTICE": (b"zmqraft.disk", b"secret", "01"),
@@ -154,6 +154,7 @@ def test_truncated_request_is_rejected_or_valid(schema: ModuleType, name: str) -
         "REQUEST_ENTRIES": 3,
         "REQUEST_PACKED_ENTRIES": 3,
         "REQUEST_LOG_STATUS": 2,
+        "SNAPSHOT_REQUESTS": 2,
         "STATE_BROADCAST": 3,
     }.get(name, len(frames))
     for count in range(len(frames)):

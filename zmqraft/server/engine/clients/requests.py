@@ -38,7 +38,7 @@ from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader, Wait
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import Identities, is_peer_connection
-from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
+from zmqraft.server.engine.peers.snapshot_transfer import request_id_page, requests_up_to
 from zmqraft.storage.fs.token_file import iso_date
 
 logger = get_logger(__name__)
@@ -61,7 +61,7 @@ _LOG_TIMES_MAX = 16
 #: Limit on pending reads. Further reads are dropped, and their clients retry.
 _READS_MAX = 65536
 
-#: Maximum bytes of request ids sent to a joining peer. If more are cached, only their latest timestamp is sent.
+#: Maximum bytes of request ids per response to SnapshotRequests.
 _SENT_IDS_SIZE_MAX = 1_000_000
 
 #: The reasons for rejecting updates, as reported in the status.
@@ -794,13 +794,17 @@ class ClientRequests:
             self._reply(identity, message_id, reply)
 
     def _snapshot_requests(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Send a joining peer the request ids that the snapshot covers, so that it can detect duplicates."""
-        Protocols.SNAPSHOT_REQUESTS.decode_request(frames)
+        """Send a page of the request ids that the snapshot covers, for a joining peer or a backup."""
+        _, _, first_index = Protocols.SNAPSHOT_REQUESTS.decode_request(frames)
         if not self._can_send_large(identity):
             return
         index = self._log.snapshot.index
-        in_full = self._log.request_index.packed_size <= _SENT_IDS_SIZE_MAX
-        requests = requests_up_to(self._log, index, in_full=in_full)
+        if first_index is None:
+            # An older version takes one response for the whole list, so a single page would let duplicates through.
+            in_full = self._log.request_index.packed_size <= _SENT_IDS_SIZE_MAX
+            requests = requests_up_to(self._log, index, in_full=in_full)
+        else:
+            requests = (self._log.requests_expired_until, request_id_page(self._log, first_index, _SENT_IDS_SIZE_MAX))
         response = Protocols.SNAPSHOT_REQUESTS.encode_response(index, *requests, sorted(self._raft.removed))
         self._send_large(identity, message_id, response)
 

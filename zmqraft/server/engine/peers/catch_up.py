@@ -26,7 +26,8 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RESYNC_REMEDY, OutOfOrderError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.protocol.entries_flow import EntriesFlow, Position, SnapshotChunk, encode_position
+from zmqraft.protocol.entries_flow import EntriesFlow, Position, Received, SnapshotChunk, encode_position
+from zmqraft.protocol.snapshot_requests import RequestIdPages
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.inbound import configurations_of
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
@@ -121,11 +122,13 @@ class CatchUp:
         # For `progress`: the source's commit index, and the (received, total) bytes of a snapshot download.
         self._target_index: int | None = None
         self._snapshot_progress: tuple[int, int] | None = None
-        # Whether to fetch the request ids covered by the snapshot, which RequestEntries omits.
-        self._needs_request_ids = False
-        # The fetched request ids: (snapshot index, time up to which ids have expired, packed ids); see
-        # `requests_up_to`.
-        self._requests: tuple[int, int, bytes] | None = None
+        # The request ids covered by the snapshot, which RequestEntries omits.
+        self._pages = RequestIdPages()
+        # The id and term of the leader that has sent those pages.
+        self._pages_source = ("", 0)
+        # Whether the current attempt has abandoned its stream, in order to fetch the pages first.
+        self._is_paging = False
+        self._page_count = 0
 
     def is_needed(self, now: float) -> bool:
         """Return whether this peer must download the log, because no leader is replicating to it."""
@@ -209,6 +212,7 @@ class CatchUp:
             self._rotation = (self._rotation + 1) % len(peer_ids)
             self._source_id = peer_ids[self._rotation]
         self._leader_hint = None
+        self._is_paging = False
         self._counter = (self._counter + 1) % 256
         self._message_id = self._id(_ENTRIES_TAG)
         # A snapshot download can be resumed only from the same source.
@@ -220,21 +224,37 @@ class CatchUp:
         return [self._message_id, *encode_position(self._settings.secret, position, is_zmqraft=is_zmqraft)]
 
     def _metadata_requests(self) -> list[list[bytes]]:
-        """Request the source's log info, its configuration and, if needed, the request ids of its snapshot.
+        """Request the source's log info and its configuration.
 
         The entries are requested only after these responses have arrived. The source may respond with a snapshot, and a
-        snapshot must not replace the log without its configuration and request ids.
+        snapshot must not replace the log without its configuration.
         """
         secret = self._settings.secret
         log_info = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)
-        messages = [[self._id(_LOG_INFO_TAG), *log_info]]
-        if self._needs_request_ids:
-            requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
-            messages.append([self._id(_REQUESTS_TAG), *requests])
+        return [[self._id(_LOG_INFO_TAG), *log_info], self._config_request()]
+
+    def _config_request(self) -> list[bytes]:
+        secret = self._settings.secret
         is_peer = True  # Asks for the configuration's index and the commit index, too.
         config = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
-        messages.append([self._id(_CONFIG_TAG), *config])
-        return messages
+        return [self._id(_CONFIG_TAG), *config]
+
+    def _request_page(self, now: float) -> None:
+        if self._pages_source != (self._source_id, self._source_term):
+            # Another leader may have an older snapshot, or other entries after ``zmqraft data recover``.
+            self._pages_source = (self._source_id, self._source_term)
+            self._pages = RequestIdPages()
+        self._is_paging = True
+        self._request_at = now + _TIMEOUT
+        encode = Protocols.SNAPSHOT_REQUESTS.encode_request
+        request = encode(constants.SNAPSHOT_REQUESTS, self._settings.secret, self._pages.next_index)
+        self._outbox.append([self._page_id, *request])
+
+    @property
+    def _page_id(self) -> bytes:
+        """The message id for the next page of request ids. It changes with each page, to recognize duplicates."""
+        number = (self._page_count % 65536).to_bytes(2, "little")
+        return bytes((self._counter, *number, _REQUESTS_TAG))
 
     def _id(self, tag: int) -> bytes:
         return bytes((self._counter, 0, 0, tag))
@@ -277,11 +297,23 @@ class CatchUp:
         elif tag == _CONFIG_TAG:
             self._learn_peers(peer_id, frames[1:])
         elif tag == _REQUESTS_TAG:
-            index, expired_until, request_ids, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
-            self._raft.removed.update(removed)
-            self._requests = (index, expired_until, request_ids)
-        else:
+            self._receive_page(frames, now)
+        elif not self._is_paging:
             self._receive_entries(peer_id, frames, now, wall_seconds)
+
+    def _receive_page(self, frames: Sequence[bytes], now: float) -> None:
+        if frames[0] != self._page_id:
+            return
+        index, expired_until, page, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
+        self._pages.add(index, expired_until, page)
+        self._raft.removed.update(removed)
+        self._page_count += 1
+        self.copied_size += len(page)
+        self._served_at = now
+        if self._pages.snapshot_index is None:
+            self._request_page(now)
+        else:
+            self._schedule_restart(self._source_id, now)
 
     def _learn_peers(self, peer_id: str, frames: Sequence[bytes]) -> None:
         _, _, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
@@ -320,8 +352,15 @@ class CatchUp:
             self._schedule_restart(peer_id, now + _POLL_DELAY)
             self._message_id = b""
             return
-        in_order = True
+        if isinstance(received.item, SnapshotChunk) and self._lacks_request_ids(received.item):
+            self._request_page(now)
+            return
         self.copied_size += sum(map(len, rest))
+        self._store(received, peer_id, now, wall_seconds)
+
+    def _store(self, received: Received, peer_id: str, now: float, wall_seconds: float) -> None:
+        """Store the entries or the chunk of a response, and schedule the next request."""
+        in_order = True
         if isinstance(received.item, SnapshotChunk):
             in_order = self._write_chunk(received.item, now, wall_seconds)
         elif received.item is not None:
@@ -372,6 +411,14 @@ class CatchUp:
         if term > max(constants.TERM_JUMP_MAX, self._raft.current_term):
             raise RemoteProtocolError(f"a committed entry has term {term}, which leaves too few terms for elections")
 
+    def _lacks_request_ids(self, chunk: SnapshotChunk) -> bool:
+        """Return whether a chunk begins a snapshot whose request ids must be fetched first."""
+        _, _, commit_index = self._configuration
+        # Only zmqraft peers report their commit index and serve request ids.
+        if commit_index is None or chunk.offset > 0:
+            return False
+        return self._pages_source != (self._source_id, self._source_term) or self._pages.snapshot_index != chunk.index
+
     def _write_chunk(self, chunk: SnapshotChunk, now: float, wall_seconds: float) -> bool:
         """Write a snapshot chunk. Return False if the download must be restarted."""
         self._check_term(chunk.term)
@@ -381,15 +428,8 @@ class CatchUp:
         if commit_index is not None and commit_index < chunk.index:
             return False
         requests = None
-        if self._requests is not None:
-            snapshot_index, expired_until, request_ids = self._requests
-            if snapshot_index == chunk.index:
-                requests = (expired_until, request_ids)
-        if chunk.offset == 0:
-            # Only zmqraft peers report their commit index and serve request ids.
-            self._needs_request_ids = commit_index is not None and requests is None
-            if self._needs_request_ids:
-                return False
+        if chunk.offset == 0 and self._pages.snapshot_index == chunk.index:
+            requests = (self._pages.expired_until, self._pages.packed())
         # The fetched configuration belongs to the snapshot only if the snapshot covers its entry. A later configuration
         # arrives with the entries.
         is_known = commit_index is not None and peers_index <= chunk.index
@@ -411,6 +451,7 @@ class CatchUp:
         result = self._incoming.receive(part, int(wall_seconds))
         if isinstance(result, SnapshotBase):
             self._snapshot_progress = None
+            self._pages = RequestIdPages()
             self._raft.advance_learner_term(result.term, now)
             if result.index > self._raft.commit_index:
                 self._install(result)

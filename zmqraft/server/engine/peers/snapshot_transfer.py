@@ -21,10 +21,27 @@ from zmqraft import constants
 from zmqraft.api import LogBase, SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import InvariantError, RemoteProtocolError
 from zmqraft.protocol import Protocols
+from zmqraft.protocol.snapshot_requests import RECORD_SIZE
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 
 #: Limit on a snapshot context, which is buffered in memory. This allows for 50 million request ids of 20 bytes each.
 _CONTEXT_SIZE_MAX = 1 << 30
+
+
+def request_id_page(log: LogBase, first_index: int, size_max: int) -> bytes:
+    """Return about ``size_max`` bytes of the snapshot's request ids from ``first_index`` on, or none at their end."""
+    requests = log.request_index
+    end_index = log.snapshot.index
+    # Only far-future ids precede the prune index, so those entries do not count toward the page.
+    pruned_index = requests.prune_index(end_index)
+    page = bytearray()
+    # The ids of a batch share one record, so it can take several ranges to make a page worth its round trip.
+    while first_index <= end_index and len(page) <= size_max // 2:
+        count = max((size_max - len(page)) // RECORD_SIZE, 1)
+        last_index = min(max(first_index - 1, pruned_index) + count, end_index)
+        page += requests.packed(last_index, first_index=first_index)
+        first_index = last_index + 1
+    return bytes(page)
 
 
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
@@ -206,7 +223,7 @@ class Chunk:
     removed: Sequence[str] = ()
     #: The index and the serialized form of the snapshot's configuration, if it is known without a context.
     configuration: tuple[int, Any] | None = None
-    #: The result of `requests_up_to` for the snapshot, if it is known without a context.
+    #: The snapshot's ``requests_expired_until`` and ``request_ids``, if they are known without a context.
     requests: tuple[int, bytes] | None = None
 
     @classmethod

@@ -1,0 +1,60 @@
+"""Downloads the request ids that a snapshot covers, for a learner or a backup.
+
+There may be millions of ids, and packing them all at once would stall the leader. So they come in pages. See
+SnapshotRequests in docs/protocol.md, "Extension messages".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmqraft.constants import INTEGER_MAX, REQUEST_ID_SIZE
+from zmqraft.errors import RemoteProtocolError
+
+#: The size of a record of `SnapshotContext.request_ids`.
+RECORD_SIZE: Final = 20
+
+
+def _indexes_of(record: bytes) -> range:
+    first_index = int.from_bytes(record[REQUEST_ID_SIZE:-1], "little")
+    indexes = range(first_index, first_index + record[-1] + 1)
+    if indexes.stop > INTEGER_MAX:
+        raise RemoteProtocolError(f"a request id cannot have index {indexes[-1]}")
+    return indexes
+
+
+class RequestIdPages:
+    """The responses to SnapshotRequests so far.
+
+    The ids of committed entries do not change. So if the source takes a newer snapshot, the download continues.
+    """
+
+    def __init__(self) -> None:
+        #: The first index of the next request.
+        self.next_index = 1
+        #: The index of the snapshot whose ids are complete, or None while pages are missing.
+        self.snapshot_index: int | None = None
+        #: Ids with a timestamp up to this one may be missing. It covers the ids that expire during the download.
+        self.expired_until = 0
+        self._pages: list[bytes] = []
+
+    def add(self, snapshot_index: int, expired_until: int, page: bytes) -> None:
+        """Add the response to a request for `next_index`, or raise RemoteProtocolError if it is malformed."""
+        if len(page) % RECORD_SIZE:
+            raise RemoteProtocolError(f"packed request ids must have {RECORD_SIZE} bytes each, not {len(page)} in all")
+        self.expired_until = max(self.expired_until, expired_until)
+        if not page:
+            self.snapshot_index = snapshot_index
+            return
+        # An older version ignores the first index, and responds with everything that it will send.
+        is_unpaged = _indexes_of(page[:RECORD_SIZE]).start < self.next_index
+        if is_unpaged:
+            self._pages.clear()
+        self._pages.append(page)
+        self.next_index = _indexes_of(page[-RECORD_SIZE:]).stop
+        is_complete = is_unpaged or self.next_index > snapshot_index
+        self.snapshot_index = snapshot_index if is_complete else None
+
+    def packed(self) -> bytes:
+        """Return the ids as `SnapshotContext.request_ids`."""
+        return b"".join(self._pages)
