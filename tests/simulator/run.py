@@ -23,6 +23,7 @@ from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
 from simulator.idleness import check_idleness
 from simulator.plain import RETENTIONS, ProducingClient
+from simulator.request_ids import check_request_ids
 from simulator.subscribers import Subscribers, draw_stream_settings
 from simulator.thresholds import Thresholds, draw_thresholds, shrink_limits, shrunk
 from zmqraft import constants
@@ -219,6 +220,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     shrink_limits(cluster.limits, workload.thresholds_of(seed))
     try:
         run.execute(seconds)
+        check_request_ids(cluster, run.faults.delivered)
         if faults is None and run.faults.undelivered:
             raise Violation("undelivered", f"faults without effect: {', '.join(run.faults.undelivered)}")
     except HistoryError as error:

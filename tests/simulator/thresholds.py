@@ -56,6 +56,7 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
         "UNCOMMITTED_SIZE_MAX": _QUEUE_SIZES,
         "_HELD_COUNT_MAX": _COUNTS,
         "_HELD_SIZE_MAX": _SIZES,
+        "_SENT_IDS_SIZE_MAX": (200, 700),
     },
     "server.engine.peers.copies": {"COPY_SIZE_MAX": (100, 700)},
     "server.engine.peers.outbound": {"_CHUNK_RETRIES_MAX": _COUNTS},
