@@ -681,6 +681,15 @@ class TestCompaction:
         assert harness.indexes == [1, 2, 3, 4][snapshot_index:]
         assert "entries 5 to 6" in str(harness.error)
 
+    def test_oldest_accepts_snapshot_that_overtakes_first_fetch(self) -> None:
+        harness = Harness("oldest")
+        fetch = harness.find_leader()
+        harness.entries(fetch, MORE, 1, 2)
+        serve(harness, Leader([1] * 9, snapshot_index=8))
+        assert harness.error is None
+        assert harness.indexes == [1, 2, 9]
+        assert isinstance(harness.items[1], SnapshotChunk)
+
 
 class TestSlowConsumer:
     def test_buffer_is_bounded_and_dropped_entries_are_fetched(self) -> None:

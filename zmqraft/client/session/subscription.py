@@ -504,7 +504,7 @@ class Subscription(Feed):
                 self._on_fetch_complete(now)
                 self._maybe_end_lag(fetch)
             elif isinstance(fetch.error, EntriesCompactedError) and not is_gap_filled:
-                self._on_compacted(fetch.error.last_index, fetch.error.last_term)
+                self._on_compacted(fetch, fetch.error.last_index, fetch.error.last_term)
         elif is_gap_filled:
             self._session.cancel(fetch.request)
         else:
@@ -533,7 +533,7 @@ class Subscription(Feed):
             self._is_lagging = False
             self._has_last_index = False  # The log has grown during the fetch.
 
-    def _on_compacted(self, index: int, term: int) -> None:
+    def _on_compacted(self, fetch: _Fetch, index: int, term: int) -> None:
         """Handle a fetch that has refused the snapshot at ``index``.
 
         Raises:
@@ -545,6 +545,8 @@ class Subscription(Feed):
             self.start_term = term
             self.start_index = index
             self._splicer.skip_to(index, term)
+        elif fetch.snapshots is not self._snapshots:
+            pass  # The fetch began as a search for the oldest entry. The next one may accept the snapshot.
         elif self.position < index:  # Otherwise, the broadcast has delivered the entries meanwhile.
             raise EntriesCompactedError(self.position + 1, index, term)
         self._fetch_requested = True
@@ -775,6 +777,7 @@ class _Fetch(_StoringSink):
         self.items: deque[EntriesItem] = deque()
         #: The size of the items that the subscription has delivered, in bytes.
         self.delivered_size = 0
+        self.snapshots = snapshots
         self.request = EntriesRequest(session.secret, EntriesFlow(position, count), self, snapshots)
 
     def put(self, item: EntriesItem, /) -> None:
