@@ -17,7 +17,6 @@ def first_violation() -> str:
     return next((message for seed in SEEDS if (message := run_seed(seed, workload=PLAIN).message)), "")
 
 
-@pytest.mark.slow
 def test_finds_subscriber_that_skips_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The mutant overlooks a gap of exactly one entry in the broadcast."""
     take = Splicer.take

@@ -25,7 +25,7 @@ from simulator.faults import Faults
 from simulator.machine import KeyValueMachine, encode_command
 from simulator.network import Network
 from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
-from simulator.run import OBJECTS, Workload, run_seed, shrink
+from simulator.run import OBJECTS, PLAIN, SUBSCRIBER_SHARE, Workload, run_seed, shrink
 from simulator.thresholds import draw_thresholds
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
@@ -69,15 +69,16 @@ def fresh_seed() -> int:
 
 
 def check(seed: int, workload: Workload) -> None:
-    result = run_seed(seed, workload=replace(workload, thresholds=None))
-    options = "--objects " if workload is OBJECTS else ""
+    share = workload.subscriber_share or SUBSCRIBER_SHARE
+    result = run_seed(seed, workload=replace(workload, thresholds=None, subscriber_share=share))
+    options = "--objects " * workload.has_applications + "--plain " * workload.is_plain
     assert result.violation is None, (
         f"{result.message}\nthresholds: {draw_thresholds(seed, has_applications=workload.has_applications)}\n"
         f"python -m tests.simulator {options}--seeds 1 --first-seed {seed} --trace trace.txt"
     )
 
 
-@pytest.mark.parametrize("workload", [Workload(), OBJECTS], ids=["log", "objects"])
+@pytest.mark.parametrize("workload", [Workload(), OBJECTS, PLAIN], ids=["log", "objects", "plain"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
     """Run 4 new seeds. `.ci/run` runs hundreds."""
     first = fresh_seed()
@@ -118,7 +119,7 @@ def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [[], ["--objects"]], ids=["log", "objects"])
+@pytest.mark.parametrize("options", [[], ["--objects"], ["--plain"]], ids=["log", "objects", "plain"])
 def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
     """Traces do not depend on the hash seed, the commit loop, the build, or the number of processes."""
     first = hashes(12, tmp_path, *options, PYTHONHASHSEED="1")
