@@ -28,11 +28,11 @@ def test_examples_match_the_formula() -> None:
 
 
 @pytest.mark.parametrize("entry_size", [21, 50, 512, 65536])
-def test_formula_covers_the_file_format(tmp_path: Path, entry_size: int) -> None:
+def test_formula_covers_the_files_of_two_logs(tmp_path: Path, entry_size: int) -> None:
     file = IndexFile.create(str(tmp_path / "file"), 1, INDEX_FILE_CAPACITY)
     file.close()
     data_size = min(INDEX_FILE_CAPACITY * entry_size, SMALL_INDEX_FILE_SIZE)
     file_count = 100_000  # So many that the fixed margins hide nothing.
     compact = CompactSettings(keep_bytes=file_count * data_size, discard=True)
-    stored_size = file_count * (file.data_offset + data_size)
+    stored_size = 2 * file_count * (file.data_offset + data_size)
     assert stored_size <= disk_size_needed(compact, entry_size=entry_size) <= 1.03 * stored_size

@@ -145,7 +145,7 @@ def test_needed_disk_space_follows_the_entry_size(monkeypatch: pytest.MonkeyPatc
     for count, ratio in [(0, 1.02), (19, 1.02 + 8 / 951)]:
         service.write(count)
         needed = service.peer.running.status(service.peer.now())["diskNeeded"]
-        assert needed["total"] == pytest.approx(ratio * 10**13, rel=1e-4)
+        assert needed["total"] == pytest.approx(2 * ratio * 10**13, rel=1e-4)
         assert (needed["total"] - needed["free"]) >> 20 == 128
 
 

@@ -13,6 +13,7 @@ from zmqraft.cli.output import Output
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.protocol.keys import check_private
+from zmqraft.server.engine.disk_space import FULL_DISK_REMEDY
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.object_checks import describe_key_window, describe_queues
@@ -88,6 +89,6 @@ def _refine(finding: Finding, address: ClusterAddress) -> Finding:
             shortage = DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()
             if shortage is not None:
                 message = f"{peer_id} is not running, and its disk is nearly full: {shortage}."
-                remedy = "Free up disk space. zmqraft run then resumes automatically."
+                remedy = f"{FULL_DISK_REMEDY} zmqraft run resumes once there is space."
                 return Finding("disk full", finding.peers, message, remedy)
     return finding

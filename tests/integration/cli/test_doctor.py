@@ -324,3 +324,11 @@ def test_new_cluster_does_not_outvote_peer_with_data(healthy: Cluster) -> None:
     new = replace(new, status={**new.status, "clusterId": "new"}, log=replace(new.log, last_index=0))
     responses = {new.url: new, old.url: old}
     assert probe_cluster(responses, {}, lambda url: responses.get(url, PeerResponse(url, url))).id == healthy.id
+
+
+def test_remedy_for_a_stopped_peer_with_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor.DiskSpace, "shortage", lambda self: "0 KiB are free")
+    address = SimpleNamespace(config=(write_config(tmp_path, [["a", "127.0.0.1:1"]]), "raft"))
+    finding = doctor._refine(Finding("not running", ("a",), "", ""), address)
+    assert finding.kind == "disk full"
+    assert re.search(r"Enlarge the disk.* resync .* ONLY while the other members have a leader", finding.remedy)

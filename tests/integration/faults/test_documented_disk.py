@@ -155,8 +155,8 @@ class Service(SteadyCluster):
             # Two steps of afterBytes, since a reader may delay one.
             wait_for(lambda: log_size() <= 1.5 * KEEP_BYTES, f"{peer.id} to discard entries")
         else:
-            # The factor on its own, because the fixed margins of the disk hide it at small sizes.
-            assert log_size() <= 2.5 * KEEP_BYTES + 2 * ENTRY_SIZE
+            # The factor for two logs on its own, because the fixed margins of the disk hide it at small sizes.
+            assert log_size() <= 2 * 2.5 * KEEP_BYTES
             assert self._machines[peer.id].count == self._count
         assert log_size() >= min(KEEP_BYTES, self._count * ENTRY_SIZE)
 

@@ -573,15 +573,16 @@ def test_preallocates_next_index_file(settings: Settings) -> None:
     assert peer.error is None
 
 
-def test_preallocation_failure_stops_peer(settings: Settings) -> None:
+def test_preallocation_failure_stops_peer(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
     class FullDiskLog(MemoryLog):
         @property
         def needs_preallocation(self) -> bool:
             return self.failure is None and self.last_index > 2
 
         def preallocate(self) -> None:
-            self.fail(OSError(errno.ENOSPC, "No space left on device"))
-            raise StorageFailedError("no space")
+            error = OSError(errno.ENOSPC, "No space left on device")
+            self.fail(error)
+            raise StorageFailedError("no space") from error
 
     with in_memory_peer(settings, Recorder(), FullDiskLog()) as peer, client_of(peer) as client:
         client.submit_update(b"data")
@@ -589,6 +590,7 @@ def test_preallocation_failure_stops_peer(settings: Settings) -> None:
         assert peer.wait_closed(60.0)
         client.close()
     assert isinstance(peer.error, StorageFailedError)
+    assert "Enlarge the disk" in caplog.text
 
 
 def test_learner_starts_no_election(tmp_path: Path) -> None:

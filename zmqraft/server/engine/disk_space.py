@@ -35,10 +35,20 @@ _TABLE_OVERHEAD_RATIO = 0.02
 _FILE_MARGIN = 128 << 20
 #: The most free bytes that a peer requires to accept writes.
 _RESERVE = 64 << 20
+#: A returning follower may hold its own log and the leader's at once. It can delete nothing before it has applied,
+#: and under a restarted leader, it can apply nothing before it has stored everything.
+_LOG_COUNT = 2
 #: Seconds until a peer notices that it should delete old entries.
 _COMPACTION_DELAY = 2
 #: A log with fewer entries says little about their size, because it may have only checkpoints.
 _SAMPLE_COUNT_MIN = 1000
+
+#: What to do about a peer that a full disk has stopped.
+FULL_DISK_REMEDY = (
+    "Enlarge the disk, or delete unrelated files. A lower data.compact.keepBytes does not help a follower that is "
+    "catching up. You can resync such a follower instead, but ONLY while the other members have a leader without it "
+    '(docs/troubleshooting.md, "Resyncing a peer").'
+)
 
 
 def disk_size_needed(
@@ -56,7 +66,7 @@ def disk_size_needed(
     log_size = kept_size + _COMPACTION_DELAY * write_rate
     if not compact.discard:
         log_size += 1.5 * max(kept_size, compact.after_bytes or 0, snapshot_size)
-    return _files_size_max(log_size, entry_size, snapshot_size) + _RESERVE
+    return _files_size_max(_LOG_COUNT * log_size, entry_size, snapshot_size) + _RESERVE
 
 
 def _files_size_max(log_size: float, entry_size: float, snapshot_size: int) -> int:

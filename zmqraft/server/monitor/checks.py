@@ -794,7 +794,8 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
                 "disk too small",
                 (peer.id,),
                 f"The disk of {peer.id} is too small for data.compact.keepBytes: the peer needs "
-                f"{peer.status['diskNeeded']['total'] >> 20:,} MiB, and lacks at least {missing_size >> 20:,} MiB.",
+                f"{peer.status['diskNeeded']['total'] >> 20:,} MiB, and lacks at least {missing_size >> 20:,} MiB. "
+                "That includes room to catch up after an outage.",
                 "Before it fills, enlarge the disk, delete unrelated files, or lower data.compact.keepBytes and "
                 "restart, which DELETES old entries.",
             )
