@@ -74,6 +74,7 @@ def _parser() -> argparse.ArgumentParser:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--plain", action="store_true", help="run a plain log, without a state machine")
     kinds.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
+    kinds.add_argument("--disks", action="store_true", help="let peers fall behind on disks of the documented size")
     parser.add_argument("--no-loop", action="store_true", help="disable the commit loop (traces must not change)")
     parser.add_argument("--full-size", action="store_true", help="do not shrink internal thresholds")
     parser.add_argument("--crossings", action="store_true", help="only report which thresholds the seeds cross")
@@ -99,7 +100,8 @@ def _workload(options: argparse.Namespace) -> Workload:
         is_plain=options.plain,
         subscriber_share=1.0 if options.plain else SUBSCRIBER_SHARE,
         uses_commit_loop=not options.no_loop,
-        thresholds={} if options.full_size else None,
+        has_finite_disks=options.disks,
+        thresholds={} if options.full_size or options.disks else None,
     )
 
 
@@ -129,5 +131,6 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
         for line in result.lines[-_LINES_MAX:]:
             print(f"  {line}")
     flags = "--plain " * options.plain + "--objects " * options.objects + "--full-size " * options.full_size
+    flags += "--disks " * options.disks
     command = f"python -m tests.simulator {flags}--first-seed {result.seed} --seeds 1"
     print(f"to reproduce: {command} --trace trace.txt", flush=True)

@@ -125,6 +125,13 @@ class _Directory:
         #: The changes since the last sync: a name and its new file or directory, or None if the name was removed.
         self.pending: list[tuple[str, _Node | None]] = []
 
+    def files(self) -> list[_File]:
+        """Return the files in this directory and below it."""
+        files = []
+        for node in self.entries.values():
+            files += [node] if isinstance(node, _File) else node.files()
+        return files
+
     def set(self, name: str, node: _Node | None) -> None:
         if node is None:
             del self.entries[name]
@@ -167,6 +174,7 @@ class SimulatedDisk(FileSystem):
         drops_pages: Whether data stays readable after a failed sync, but is never written back, as on Linux.
         is_full: Whether growing a file fails with ENOSPC.
         free_size: The reported free space in bytes. It has no other effect.
+        capacity: The size of the disk in bytes, or None. If set, the free space follows the files, and can run out.
         sync_s: The sync latency in seconds, which the caller simulates.
         cut_after: The number of disk changes before power fails. Further changes raise `PowerCut` until `power_cut`
             or `kill` is called.
@@ -188,6 +196,9 @@ class SimulatedDisk(FileSystem):
         self.drops_pages = False
         self.is_full = False
         self.free_size = DISK_SIZE
+        self.capacity: int | None = None
+        #: With a capacity, the most bytes that the files have ever needed.
+        self.peak_size = 0
         self.sync_s = 0.0
         self.cut_after: int | None = None
         #: The number of modifications and syncs.
@@ -214,10 +225,22 @@ class SimulatedDisk(FileSystem):
             if self._has_stopped:
                 raise PowerCut
 
-    def _grow(self, path: str = "") -> None:
-        if self.is_full:
+    def _grow(self, path: str = "", size: int = 0) -> None:
+        if self.is_full or not self._has_room(size):
             self.rejected_writes += 1
             raise OSError(errno.ENOSPC, "No space left on device", path or None)
+
+    def _has_room(self, size: int) -> bool:
+        if self.capacity is None:
+            return True
+        needed_size = self._used_size() + size
+        self.peak_size = max(self.peak_size, needed_size)
+        return needed_size <= self.capacity
+
+    def _used_size(self) -> int:
+        # A deleted file keeps its space while it is open.
+        files = {*self.root.files(), *self._handles.values()}
+        return sum([len(file.data) for file in files])
 
     def _sync(self, path: str) -> bool:
         """Return whether a sync succeeds."""
@@ -400,7 +423,7 @@ class SimulatedDisk(FileSystem):
         self._change()
         file = self._handles[handle]
         if offset + len(data) > len(file.data):
-            self._grow()
+            self._grow(size=offset + len(data) - len(file.data))
         file.write(data, offset)
 
     def write_late(self, handle: int, data: bytes, offset: int) -> None:
@@ -421,7 +444,9 @@ class SimulatedDisk(FileSystem):
         return self._find(path) is self._handles[handle]
 
     def free_space(self, path: str) -> tuple[int, int]:
-        return self.free_size, DISK_SIZE
+        if self.capacity is None:
+            return self.free_size, DISK_SIZE
+        return max(self.capacity - self._used_size(), 0), self.capacity
 
     def truncate(self, handle: int, size: int) -> None:
         self._change()
@@ -431,7 +456,7 @@ class SimulatedDisk(FileSystem):
         self._change()
         file = self._handles[handle]
         if offset + size > len(file.data):
-            self._grow()
+            self._grow(size=offset + size - len(file.data))
             file.resize(offset + size)
 
     def size(self, handle: int) -> int:

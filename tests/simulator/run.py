@@ -17,6 +17,7 @@ from typing import Any
 from simulator.applications import Applications
 from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
 from simulator.cluster import SimulatedCluster
+from simulator.disk_stories import Plan, Story
 from simulator.environment import Violation
 from simulator.fault_plan import Fault, draw_faults
 from simulator.faults import Faults
@@ -109,6 +110,7 @@ class Workload:
 
     Attributes:
         has_applications: Whether peers run an application with replicated objects instead of a `KeyValueMachine`.
+        has_finite_disks: Whether to run a `Story` instead of random faults. Its plan chooses what the peers run.
         uses_commit_loop: Whether peers use the compiled commit loop. This must not affect the trace.
         is_plain: Whether peers have no state machine.
         subscriber_share: The fraction of the seeds in which subscribers follow the log.
@@ -119,6 +121,7 @@ class Workload:
     uses_commit_loop: bool = True
     is_plain: bool = False
     subscriber_share: float = 0.0
+    has_finite_disks: bool = False
     thresholds: Thresholds | None = field(default_factory=dict, hash=False)
 
     def has_subscribers(self, seed: int) -> bool:
@@ -163,12 +166,41 @@ def run_seed(
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
     try:
+        if workload.has_finite_disks:
+            return run_plan(seed, Plan.draw(seed), trace_kept, workload)
         with shrunk(workload.thresholds_of(seed)), simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
             return _run_seed(seed, faults, trace_kept, workload)
     finally:
         logger.setLevel(level)
         if was_enabled:
             gc.enable()
+
+
+def run_plan(seed: int, plan: Plan, trace_kept: int | None = 300, workload: Workload = _DEFAULT) -> RunResult:
+    """Run a story on disks that can fill. The result's message includes the peak disk usage and the plan."""
+    thresholds = plan.kind.thresholds()
+    result = RunResult(seed, [], "")
+    with shrunk(thresholds), simulated_calls(has_tiny_limits=False):
+        service = plan.kind(seed, plan.setup, trace_kept)
+        service.uses_commit_loop = workload.uses_commit_loop
+        shrink_limits(service.limits, thresholds)
+        try:
+            Story(service, plan).run()
+        except Exception as error:
+            result.violation = error.name if isinstance(error, Violation) else f"exception {type(error).__name__}"
+            result.message = f"{error}; "
+            result.lines = service.lines()
+        finally:
+            service.end()
+        usage = max(peer.disk.peak_size for peer in service.peers.values()) / service.disk_size()
+    result.message += f"{usage:.0%} of a disk was used in {plan}"
+    result.trace_hash = service.trace.hexdigest()
+    result.events = service.trace.count
+    result.committed = len(service.invariants.committed)
+    result.leaders = len(service.invariants.leaders)
+    result.written_entries = service.written_entries
+    result.loop_entries = service.loop_entries
+    return result
 
 
 def _has_tiny_results(seed: int) -> bool:

@@ -1,0 +1,88 @@
+"""The disk sizes in docs/sizing.md are enough, and the simulator notices when they are not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from simulator.disk import SimulatedDisk
+from simulator.disk_services import Objects, PlainLog, Service, Setup, StateInMemory
+from simulator.disk_stories import Plan, Story
+from simulator.environment import Violation
+from simulator.run import Workload, run_plan, run_seed
+from simulator.thresholds import shrink_limits, shrunk
+from zmqraft.server.engine import disk_space
+from zmqraft.server.engine.peers.admission import Admission
+
+DISKS = Workload(has_finite_disks=True)
+LONG_OUTAGE = Plan(PlainLog, "cold start", Setup(kept_mib=400), before=1.2, missed=0.9)
+
+
+def test_free_space_follows_the_files() -> None:
+    disk = SimulatedDisk()
+    disk.capacity = 100
+    handle = disk.open("/file", create=True)
+    disk.allocate(handle, 0, 60)
+    disk.pwrite(handle, bytes(20), 50)
+    with pytest.raises(OSError, match="No space"):
+        disk.pwrite(handle, bytes(31), 70)
+    disk.unlink("/file")
+    assert disk.free_space("/") == (30, 100)
+    disk.close(handle)
+    assert disk.free_space("/") == (100, 100)
+
+
+@pytest.mark.quick("5", "9", "12", "18", "31")
+@pytest.mark.parametrize("number", [1, 5, 9, 12, 18, 24, 27, 31])
+def test_seed_passes(number: int) -> None:
+    result = run_seed(number, workload=DISKS)
+    assert result.violation is None, result.message
+
+
+@pytest.mark.parametrize("kind", [StateInMemory, Objects])
+def test_plan_replays_without_the_commit_loop(kind: type[Service]) -> None:
+    plan = Plan(kind, "leader dies", Setup(kept_mib=64, state_mib=15), before=2.0, missed=1.0)
+    assert run_plan(1, plan).trace_hash == run_plan(1, plan, workload=replace(DISKS, uses_commit_loop=False)).trace_hash
+
+
+@pytest.mark.quick("plain log")
+@pytest.mark.parametrize(
+    "plan",
+    [LONG_OUTAGE, Plan(StateInMemory, "cold start", Setup(kept_mib=1024, state_mib=1), before=1.9, missed=1.08)],
+    ids=["plain log", "state machine"],
+)
+def test_finds_a_disk_with_room_for_only_one_log(monkeypatch: pytest.MonkeyPatch, plan: Plan) -> None:
+    assert run_plan(1, plan).violation is None
+    monkeypatch.setattr(disk_space, "_LOG_COUNT", 1)
+    assert run_plan(1, plan).violation == "disk full"
+
+
+@pytest.mark.parametrize("kind", [PlainLog, StateInMemory])
+def test_finds_peers_that_forget_who_runs_zmqraft(monkeypatch: pytest.MonkeyPatch, kind: type[Service]) -> None:
+    plan = Plan(kind, "dead member", Setup(kept_mib=64), before=0, missed=0)
+    assert run_plan(1, plan).violation is None
+    monkeypatch.setattr(Admission, "runs_zmqraft", lambda self, peer_id: self._identities.is_zmqraft(peer_id))
+    assert run_plan(1, plan).violation == "refused write"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", ["larger disk", "resync"])
+def test_remedy_for_a_follower_that_has_filled_its_disk(monkeypatch: pytest.MonkeyPatch, remedy: str) -> None:
+    monkeypatch.setattr(disk_space, "_LOG_COUNT", 1)
+    thresholds = PlainLog.thresholds()
+    with shrunk(thresholds):
+        service = PlainLog(1, LONG_OUTAGE.setup, 300)
+        shrink_limits(service.limits, thresholds)
+        story = Story(service, LONG_OUTAGE)
+        with pytest.raises(Violation, match="disk full"):
+            story.run()
+        (follower,) = (peer for peer in service.peers.values() if peer.failure)
+        if remedy == "resync":
+            service.start(*(peer.id for peer in service.peers.values() if peer not in (follower, *service.alive)))
+            service.run_until(service.leader)
+            service.wipe(follower.id)
+        else:
+            follower.disk.capacity = 2 * service.disk_size()
+        service.start(follower.id)
+        story.finish()
