@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from simulator import command
-from simulator.run import Workload, run_seed
+from simulator.run import Workload, needed_thresholds, run_seed
 from simulator.thresholds import FILE_SIZE, THRESHOLDS, default_of, draw_thresholds, shrunk
 from support.mutant import changed
 from zmqraft._accel import EXTENSIONS
@@ -60,6 +60,13 @@ def test_commit_loop_keeps_running_near_the_end_of_a_file(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(FileLog, "open_tail", counted)
     assert count_loads(2000) < 2 * count_loads(1 << 20)
+
+
+@pytest.mark.slow
+def test_thresholds_of_a_failure_are_minimized() -> None:
+    """No entry fits into a file of one byte."""
+    workload = Workload(thresholds={("Limits", "apply_size_max"): 100, FILE_SIZE: 1})
+    assert needed_thresholds(run_seed(3, [], workload=workload), workload) == {FILE_SIZE: 1}
 
 
 @pytest.mark.slow
