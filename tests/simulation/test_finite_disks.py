@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from simulator.disk import SimulatedDisk
-from simulator.disk_services import Objects, PlainLog, Service, Setup, StateInMemory
+from simulator.disk_services import Objects, PlainLog, Service, Setup, StateInMemory, StateOnDisk
 from simulator.disk_stories import Plan, Story
 from simulator.environment import Violation
 from simulator.run import Workload, run_plan, run_seed
@@ -64,6 +64,14 @@ def test_finds_peers_that_forget_who_runs_zmqraft(monkeypatch: pytest.MonkeyPatc
     assert run_plan(1, plan).violation is None
     monkeypatch.setattr(Admission, "runs_zmqraft", lambda self, peer_id: self._identities.is_zmqraft(peer_id))
     assert run_plan(1, plan).violation == "refused write"
+
+
+@pytest.mark.slow
+def test_disk_replacements_with_slow_snapshots_do_not_add_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("simulator.disk_stories._REPLACEMENT_COUNT", 7)
+    setup = Setup(kept_mib=1024, state_mib=1, snapshot_s=34)
+    result = run_plan(1, Plan(StateOnDisk, "new disks", setup, before=2.0, missed=0))
+    assert result.violation is None, result.message
 
 
 @pytest.mark.slow

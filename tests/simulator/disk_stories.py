@@ -122,6 +122,8 @@ class Story:
             self._service.wipe(leader.id)
             self._service.start(leader.id)
             self._catch_up()
+            # The guide asks for this wait. Without it, slow snapshots let each copy grow beyond the previous one.
+            self._service.run_until(self._has_normal_logs, _STEP_S, "the logs to shrink")
 
     def dead_member(self) -> None:
         """A member dies before the first snapshot, and the others restart. They must keep deleting entries."""
@@ -136,6 +138,12 @@ class Story:
         service.is_writing = True
         # `finish` writes the last interval.
         self._write(service.disk_size() / self._plan.setup.interval_size - 1)
+
+    def _has_normal_logs(self) -> bool:
+        setup = self._plan.setup
+        size_max = setup.kept_mib * MIB + 1.5 * setup.interval_size + 2 * WRITE_RATE
+        logs = (peer.log for peer in self._service.alive)
+        return all(log.size_between(log.first_index, log.last_index) <= size_max for log in logs)
 
     def _leave_follower_behind(self) -> list[SimulatedPeer]:
         """Return the leader, a stopped follower that has missed entries, and the other follower."""
