@@ -332,3 +332,10 @@ def test_remedy_for_a_stopped_peer_with_a_full_disk(tmp_path: Path, monkeypatch:
     finding = doctor._refine(Finding("not running", ("a",), "", ""), address)
     assert finding.kind == "disk full"
     assert re.search(r"Enlarge the disk.* resync .* ONLY while the other members have a leader", finding.remedy)
+
+
+def test_peer_that_catches_up_is_not_told_to_delete_entries(healthy: Cluster) -> None:
+    cluster = everywhere(healthy, keepBytes=1, discard=True)
+    peers = [replace(peer, log=replace(peer.log, commit_index=99, last_index=99)) for peer in cluster.peers]
+    found = findings(replace(cluster, peers=peers), "a", diskFree=10**8)
+    assert "wait until it has caught up" in found[0].remedy

@@ -53,10 +53,11 @@ _ESTIMATE_MIN = 1 << 20
 _FULLNESS_MAX = 1.5
 
 _RETAINED_ON_FULL_DISK = (
-    "data.compact.keepBytes retains its entries, although the disk is nearly full. If the state is in memory, restart "
-    "the peer with the same release to free all but keepBytes. Otherwise, zmqraft snapshot frees them, but subscribers "
-    "lose them all"
+    "data.compact.keepBytes retains its entries, although the disk is nearly full. Enlarge the disk or, if the state "
+    "is in memory, restart the peer with the same release to free all but keepBytes. Otherwise, zmqraft snapshot frees "
+    "them, but subscribers lose them all"
 )
+_ZMQ_RAFT_REMEDY = "start all members with zmqraft, or remove the others"
 _DECLINED = "the state machine has provided no snapshot"
 
 
@@ -170,11 +171,13 @@ class CompactionPolicy:
 
     def on_captured(self, *, is_declined: bool, begun_at: float, is_requested: bool) -> None:
         """Record whether the state machine has provided a state to the job that began at ``begun_at``."""
-        self._is_declined = is_declined
         if is_declined:
             self._retry_at = begun_at + _RETRY_DELAY
-            if not is_requested:
+            # A state machine may skip a single snapshot.
+            may_recover = self._machine.has_snapshots and not self._is_declined
+            if not is_requested and not may_recover:
                 self._failure = _DECLINED
+        self._is_declined = is_declined
 
     def on_write_begun(self) -> None:
         """Record that a snapshot begins to occupy the reserved space."""
@@ -237,16 +240,23 @@ class CompactionPolicy:
         if compact.discard and (reason := self._discard_blocker()) is not None:
             size = self._growth.size(self._log.snapshot.index, min(self._engine.last_applied, self._log.last_index))
             return Blocker(reason, is_failure=size > (compact.promised_size or 0))
-        has_own_snapshots = self._machine.has_snapshots or self._engine.is_exclusive or compact.discard
-        has_external_snapshots = compact.watch or compact.state.path is not None
-        if compact.promised_size and not (has_own_snapshots or has_external_snapshots):
-            return Blocker(f"data.compact.keepBytes is set, but {self._why_not_automatic()}", is_failure=True)
+        if compact.promised_size and not self._has_trigger:
+            is_deliberate = compact.after_bytes is None
+            return Blocker(f"data.compact.keepBytes is set, but {self._why_not_automatic()}", not is_deliberate)
         if self._is_declined:
             return Blocker(_DECLINED)
         size = self._estimated_size() if compact.discard else self._expected_size()
         if size > 0 and size >= self._engine.spare_size:
             return Blocker(f"a snapshot of about {size:,} bytes does not fit; enlarge the disk", is_failure=True)
         return None
+
+    @property
+    def _has_trigger(self) -> bool:
+        """Whether anything but a request can compact the log."""
+        compact = self._compact
+        counts_entries = compact.after_entries is not None and not compact.discard
+        has_external_snapshots = compact.watch or compact.state.path is not None
+        return self.is_automatic or self._engine.is_exclusive or counts_entries or has_external_snapshots
 
     def _why_not_automatic(self) -> str:
         if self._engine.is_exclusive:
@@ -267,7 +277,8 @@ class CompactionPolicy:
     def refusal_to_discard(self) -> str | None:
         """Return why a plain log must not discard entries, or None."""
         if legacy_members := self._engine.zmq_raft_members():
-            return f"no entries are discarded, because {' and '.join(legacy_members)} might be running zmq-raft"
+            names = " and ".join(legacy_members)
+            return f"no entries are discarded, because {names} might be running zmq-raft; {_ZMQ_RAFT_REMEDY}"
         snapshot = self.waiting or self._log.snapshot
         try:
             if snapshot.index == self._marker_index or is_marker(snapshot):
@@ -288,7 +299,7 @@ class CompactionPolicy:
         if legacy_members := self._engine.zmq_raft_members():
             return (
                 f"{' and '.join(legacy_members)} might be running zmq-raft, which could then apply a retried update "
-                "twice; start all members with zmqraft, or remove the others"
+                f"twice; {_ZMQ_RAFT_REMEDY}"
             )
         return None
 
@@ -384,7 +395,7 @@ class CompactionPolicy:
         if fullness < 1:
             self._turn = None
             return False
-        if self._failure is not None:
+        if self._failure is not None or self._is_declined:
             return True  # Without further writes, another turn would never come.
         if self._turn is None:
             self._turn = self._turn_from(applied)

@@ -831,6 +831,8 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
         shrink = "delete data with commands, which the cluster still accepts"
     elif _lacks_state_machine(cluster, peer):
         shrink = "restart it with the state machine of the other members"
+    elif peer.status.get("keepBytes") and _is_catching_up(cluster, peer):
+        shrink = "wait until it has caught up, because it can delete no entries before it has applied them"
     elif _is_plain_log(peer) and not peer.status.get("discard"):
         shrink = _BOUND_PLAIN_LOG
     elif peer.status.get("discard") and (blocker := peer.status["compactionWaitsFor"]):
@@ -845,6 +847,14 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
     else:
         shrink = "enable snapshots, if the state machine lacks snapshot() and restore()"
     return f"Enlarge the disk, delete unrelated files, or {shrink}. Never delete log or snapshot files."
+
+
+def _is_catching_up(cluster: Cluster, peer: PeerResponse) -> bool:
+    if cluster.leader is None or peer.log is None:
+        return False
+    # Compare with the length of the leader's log, because any fixed count would be wrong for large or tiny entries.
+    log = cluster.leader.log
+    return 2 * (log.commit_index - peer.log.last_applied) > log.last_index - log.first_index > 0
 
 
 def _lacks_state_machine(cluster: Cluster, peer: PeerResponse) -> bool:
