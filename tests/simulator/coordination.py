@@ -34,7 +34,8 @@ class Coordination:
         self._leases: dict[int, LeaseBase] = {}
         # The ids of the leases that timers wait for, by call.
         self._timers: dict[int, int] = {}
-        self._users: list[Application] = []
+        #: The applications that hold a lease, or wait for one.
+        self.users: list[Application] = []
         self._token = 0
         self._checked_requests: object = None
         # The number of the last event that each watcher has seen.
@@ -44,7 +45,7 @@ class Coordination:
 
     async def hold(self, app: Application, work: Callable[[int], Awaitable[None]]) -> None:
         """Hold a lease or the lock for a while. Sometimes, pass the id of the lease to ``work``."""
-        if sum(user.process.is_alive for user in self._users) >= _LEASES_MAX:
+        if sum(user.process.is_alive for user in self.users) >= _LEASES_MAX:
             return
         random, caller = app.process.random, app.caller.options(timeout=1.0)
         ttl, timeout = random.choice((0.3, 0.8)), random.choice((0, 0.3, None, None))
@@ -54,7 +55,7 @@ class Coordination:
             if is_lock
             else LeaseBase(caller._channel, caller._lease_terms(ttl))
         )
-        self._users.append(app)
+        self.users.append(app)
         with contextlib.suppress(*REFUSALS, LeaseLostError, LockTimeoutError):
             await lease._enter()
             if isinstance(lease, LockBase):
@@ -65,7 +66,7 @@ class Coordination:
             await app.process.sleep(random.choice((0.0, 0.05, 0.6)))
             app.note(f"releases lease {lease.id}")
             await lease._exit(None)
-        self._users.remove(app)
+        self.users.remove(app)
 
     def _on_acquired(self, app: Application, lock: LockBase) -> None:
         app.note(f"holds the lock with lease {lock.id} and token {lock.token}")
