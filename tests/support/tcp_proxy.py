@@ -26,6 +26,8 @@ class Link:
         self.stopped = 0
         #: Called with each chunk that a client sends.
         self.recorder: Callable[[bytes], object] = lambda chunk: None
+        #: Seconds for which each chunk of 64 KiB is delayed. Smaller chunks take their share of that.
+        self.chunk_delay_s = 0.0
         self._cut = False
         self._flowing = asyncio.Event()
         self._flowing.set()
@@ -106,6 +108,8 @@ class Link:
             if not self._flowing.is_set():
                 self.stopped += 1
                 await self._flowing.wait()
+            if self.chunk_delay_s:
+                await asyncio.sleep(self.chunk_delay_s * len(chunk) / _CHUNK_SIZE)
             writer.write(chunk)
             await writer.drain()
 

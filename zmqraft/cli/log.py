@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import queue
@@ -185,7 +186,7 @@ def _find_range(
             except NotSupportedError:
                 last_index = info.commit_index
             end = last_index
-            start = last_index - tail if all_types else _skip_back(client, last_index, tail, info.first_index - 1)
+            start = last_index - tail if all_types else _skip_back(cluster, last_index, tail, info.first_index - 1)
             if start >= info.first_index - 1:
                 return start, end
     if info.first_index > 1:
@@ -193,14 +194,17 @@ def _find_range(
     return "oldest", end
 
 
-def _skip_back(client: ZmqRaftClient, index: int, count: int, lowest: int) -> int:
+def _skip_back(cluster: ClusterAddress, index: int, count: int, lowest: int) -> int:
     """Return the index before the last ``count`` updates up to ``index``, or -1 if that is below ``lowest``."""
+    options = {"timeout": cluster.timeout, **cluster.client_options}
     while count:
         index -= count
         if index < lowest:
             return -1
         try:
-            count = sum(not entry.is_state for entry in client.request_entries(index, count=count))
+            # A subscriber's timeout applies to each wait, and that of `request_entries` to the whole download.
+            with ZmqRaftSubscriber(cluster.urls, last_index=index, follow=False, **options) as entries:
+                count = sum(not entry.is_state for entry in itertools.islice(entries, count))
         except EntriesCompactedError:
             return -1
     return index

@@ -771,7 +771,8 @@ class ZmqRaftSubscriber(SubscriberBase[ChunkT], ZmqRaftClient):
             to tell whether the log is still the one that you have read.
         follow: Whether to wait for new entries. If False, iteration ends once it has yielded every entry that was
             committed before the subscriber was created, or at the commit index of a zmq-raft leader. The ``timeout``
-            option then limits each wait, and reading after an early `close` raises `~zmqraft.errors.ClosedError`.
+            option then limits each wait for data, and reading after an early `close` raises
+            `~zmqraft.errors.ClosedError`.
         snapshots: Whether to yield the state machine's snapshot, as `SnapshotChunk` objects, in place of entries that
             have been compacted. The subscriber's type is then ``ZmqRaftSubscriber[SnapshotChunk]``. For type checkers,
             call ``from_config`` and ``from_env`` on that type.

@@ -16,6 +16,7 @@ from support.command import assert_fails_in_one_line, free_ports, printed, run_c
 from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import ZMQRAFT, Process, running_peer
+from support.tcp_proxy import Links
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import NO_RESPONSE
@@ -75,6 +76,20 @@ def test_tail_counts_only_printed_entries() -> None:
             client.transfer_leadership()
         assert client.read_index() > index
         assert printed("log", "read", "-c", cluster.config, "--tail", "2") == b"b\nc\n"
+
+
+@linux_only("TCP_INFO")
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["log read --tail 1", "backup {}/file"])
+def test_transfer_outlasts_the_timeout_while_data_arrives(tmp_path: Path, command: str) -> None:
+    with LocalCluster(size=1) as cluster, Links() as links:
+        cluster.client().request_update(data := b"x" * (4 << 20))
+        link = links.open(int(cluster.leader().url.rpartition(":")[2]))
+        link.chunk_delay_s = 0.06
+        options = ("-c", cluster.config, "-u", f"127.0.0.1:{link.port}", "--timeout", "3")
+        result = run_command(*command.format(tmp_path).split(), *options)
+    assert result.returncode == 0, result.stderr
+    assert data in (result.stdout if "--tail" in command else (tmp_path / "file").read_bytes())
 
 
 def test_start_beyond_end(config: Path) -> None:

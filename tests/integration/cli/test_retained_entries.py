@@ -282,6 +282,9 @@ def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] |
         old.write(10)
         wait_for(lambda: first_index(old.peers["a"]) > 1, "the compaction")
         old.compact()
+        if machine is None:
+            old.run("snapshot --yes a")
+            old.write(1)
 
     backups = tmp_path / "backups"
     backups.mkdir()
@@ -298,7 +301,7 @@ def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] |
     with Retaining(tmp_path / "new", "a", machine) as new:
         new.run(f"restore --copy {backups}/paused a")
         new.start()
-        assert new.readable() == [*range(20, 30)]
+        assert new.readable() == ([*range(20, 30)] if machine else [30])
     if machine is None:
         assert {path.name for path in backups.iterdir()} == {"earlier", "paused"}
         return
@@ -309,19 +312,27 @@ def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] |
         assert new.client().apply(b"count") == b"20"
 
 
+@pytest.mark.parametrize("count", [3, 15])
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_discard_that_leaves_enough_fails_only_a_begun_download(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool
+def test_backup_continues_from_a_new_marker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_begun: bool, count: int
 ) -> None:
     def discard() -> None:
-        cluster.write(3)
-        cluster.compact()
+        old.write(count)
+        old.compact()
 
-    with Retaining(tmp_path, "a", None) as cluster:
-        cluster.start()
-        cluster.write(20)
+    with Retaining(tmp_path / "old", "a", None) as old:
+        old.start()
+        old.write(20)
         interrupt_download(monkeypatch, discard, has_begun=has_begun)
-        assert "warning" not in cluster.run(f"backup {tmp_path}/backup", status=1 if has_begun else 0)
+        assert "warning" not in old.run(f"backup {tmp_path}/backup")
+        # A backup that is slower than the writes gives up.
+        monkeypatch.setattr(download, "_RESTARTS_MAX", 0)
+        old.run(f"backup {tmp_path}/slow", status=1 if has_begun else 0)
+    with Retaining(tmp_path / "new", "a", None) as new:
+        new.run(f"restore --copy {tmp_path}/backup a")
+        new.start()
+        assert new.readable() == [*range(10 + count, 20 + count)]
 
 
 @with_and_without_state

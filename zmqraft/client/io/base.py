@@ -501,17 +501,28 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
             self._reader.is_closed = True
         super()._close()
 
+    async def _read(self, read: Callable[[float | None], Awaitable[_T]]) -> _T:
+        """Read with the default timeout, which starts over if a large entry is still arriving."""
+        while True:
+            started_at = self._driver.now()
+            try:
+                return await read(self._read_timeout)
+            except RequestTimeoutError:
+                halfway = (started_at + self._driver.now()) / 2
+                if self._session.detector.transfer_at < halfway:
+                    raise
+
     async def _get(self, read: Callable[[float | None], Awaitable[_T]], timeout: float | None) -> _T:
         """Read outside of an iteration."""
         try:
-            return await read(self._read_timeout if timeout is None else timeout)
+            return await (self._read(read) if timeout is None else read(timeout))
         except StopAsyncIteration:
             raise EOFError(f"the log ended at entry {self.last_index}, and this subscriber has follow=False") from None
 
     async def _next(self, read: Callable[[float | None], Awaitable[_T]]) -> _T:
         """Read for an iteration. `close` ends only an endless one, since the end of any other means "complete"."""
         try:
-            return await read(self._read_timeout)
+            return await self._read(read)
         except ClosedError:
             if self._follow and self.closed:
                 raise StopAsyncIteration from None
