@@ -40,11 +40,12 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
+from zmqraft.protocol.part_size import next_part_size
 from zmqraft.replicated import compatibility
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.caller.session import CallSession, Routine, Routing, SessionDriver, Task
 from zmqraft.replicated.leader.clock import REPORT_INTERVAL
-from zmqraft.replicated.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
+from zmqraft.replicated.messages import PING, REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.member import Member, Threads
 from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import formats
@@ -591,8 +592,11 @@ class Node:
         """Fetch a state part by part. Return None if the leader has meanwhile discarded that state."""
         loader = SnapshotLoader()
         first: Position | None = None
+        round_trip: float | None = None
+        size = 0
         while True:
-            _, value, position = yield from self._request(partial(ReadState, index, loader.cursor))
+            response, seconds = yield from self._timed_request(ReadState(index, loader.cursor, size))
+            _, value, position = response
             if first is None:
                 first = position
             if value is None or position != first:
@@ -602,3 +606,12 @@ class Node:
             index = position.log_index
             if is_last:
                 return State(position, loader.finish())
+            if round_trip is None:
+                _, round_trip = yield from self._timed_request(PING)
+            size = next_part_size(len(data), seconds, round_trip)
+
+    def _timed_request(self, operation: Operation) -> Routine[tuple[Response, float]]:
+        """Return the response to a request, and the seconds that it has taken."""
+        sent_at = self.platform.now()
+        response = yield from self._request(lambda: operation)
+        return response, self.platform.now() - sent_at
