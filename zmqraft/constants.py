@@ -195,6 +195,8 @@ ENTRIES_NOT_LEADER: Final = 0
 ENTRIES_LAST: Final = 1
 ENTRIES_MORE: Final = 2
 ENTRIES_SNAPSHOT: Final = 3
+#: An extension: an empty reply, which the reader acknowledges at once, so that the leader can measure the round trip.
+ENTRIES_PROBE: Final = 4
 
 #: The highest message id that a peer uses. Its ids have 1 to 3 bytes.
 PEER_MESSAGE_ID_MAX: Final = 2**24 - 1

@@ -53,6 +53,7 @@ _SCALED: Final = {
     "constants": ("SMALL_INDEX_FILE_SIZE", "INDEX_FILE_DATA_SIZE_MAX"),
     "server.engine.clients.entry_streams": ("ITERATION_SIZE_MAX", "_BOOST_SIZE_MAX"),
     "server.engine.clients.log_readers": ("_SNAPSHOT_SIZE_MIN",),
+    "server.engine.clients.stream_window": ("WINDOW_SIZE_MAX",),
     "server.engine.disk_space": ("_FILE_MARGIN", "_RESERVE"),
     "server.host.compaction_policy": ("_GAIN_MIN", "_ESTIMATE_MIN"),
     "server.host.host": ("_APPLY_QUEUE_SIZE_MAX", "_APPLY_STEP_SIZE_MAX"),

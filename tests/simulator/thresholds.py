@@ -59,6 +59,7 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
         "_HELD_SIZE_MAX": _SIZES,
         "_SENT_IDS_SIZE_MAX": (200, 700),
     },
+    "server.engine.clients.stream_window": {"WINDOW_SIZE_MAX": _SIZES},
     "server.engine.peers.copies": {"COPY_SIZE_MAX": (100, 700)},
     "server.engine.peers.outbound": {"_CHUNK_RETRIES_MAX": _COUNTS},
     "server.engine.peers.remote_peer": {"BATCH_SIZE_MIN": (100, 700)},

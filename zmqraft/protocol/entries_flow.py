@@ -138,6 +138,14 @@ class EntriesFlow:
             self._snapshot = None
             self._snapshot_offset = None
 
+    def receive_probe(self) -> Received:
+        """Handle a response whose status is `ENTRIES_PROBE`."""
+        if self._more_follow:
+            # The peer has lost the stream, and has taken an acknowledgement for a new request. Acknowledging the probe
+            # out of turn would start yet another stream.
+            return Received(None, restart=True)
+        return Received(None, acknowledgement=self.position)
+
     def receive_entries(self, status: int, value: object, last_index: int | None, frames: Sequence[bytes]) -> Received:
         """Handle a response with entries, whose status is `ENTRIES_LAST` or `ENTRIES_MORE`.
 

@@ -21,7 +21,7 @@ from zmqraft.server.transport.read_scheduler import ReadScheduler
 from zmqraft.storage import MemoryLog, MemorySnapshot
 
 ROUTE = (b"client", b"\1")
-LAST, MORE, SNAPSHOT = 1, 2, 3
+LAST, MORE, SNAPSHOT, PROBE = 1, 2, 3, 4
 
 
 def entries(first: int, sizes: list[int]) -> EntryBatch:
@@ -374,10 +374,14 @@ def test_streams_whole_log(is_zmqraft: bool, replies_min: int) -> None:
         status, value, last_index, rest = Protocols.REQUEST_ENTRIES.decode_response(
             cluster.client_replies[b"\5"][count]
         )
-        assert (value is True) == is_zmqraft
-        reply = flow.receive_entries(status, value, last_index, rest)
-        assert isinstance(reply.item, EntryBatch)
-        received += reply.item
+        if is_zmqraft and count == 0:
+            assert status == PROBE
+            reply = flow.receive_probe()
+        else:
+            assert (value is True) == is_zmqraft
+            reply = flow.receive_entries(status, value, last_index, rest)
+            assert isinstance(reply.item, EntryBatch)
+            received += reply.item
         count, finished = count + 1, reply.finished
         if reply.acknowledgement is not None:
             cluster.request(leader.id, b"\5", encode_position(SECRET, reply.acknowledgement, is_zmqraft=is_zmqraft))

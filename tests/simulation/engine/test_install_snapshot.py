@@ -8,6 +8,7 @@ import pytest
 
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, url_of
 from zmqraft import constants
+from zmqraft.constants import ENTRIES_PROBE
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import Protocols, encode_json
@@ -556,10 +557,9 @@ def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
         route = (b"reader", b"%d" % number if use_packing else b"same")
         clients.streams._remove(route)
         last_index = leader.log.last_index
-        frames, _ = next(
-            clients.streams.request(route, *flow.position, last_index, cluster.now, use_packing=use_packing)
-        )
-        _, value, index, rest = Protocols.REQUEST_ENTRIES.decode_response(frames[2:])
+        replies = clients.streams.request(route, *flow.position, last_index, cluster.now, use_packing=use_packing)
+        responses = (Protocols.REQUEST_ENTRIES.decode_response(frames[2:]) for frames, _ in replies)
+        _, value, index, rest = next(response for response in responses if response[0] != ENTRIES_PROBE)
         if (chunk := flow.receive_chunk(value, index, rest).item) is not None:
             received = received[: chunk.offset] + chunk.data
             if chunk.is_last:

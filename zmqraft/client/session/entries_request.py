@@ -1,7 +1,7 @@
 """Requests that read the log: entry streams that survive failover, and linearizable reads.
 
-The *items* of a stream are entry batches and snapshot chunks. The peer sends only a few replies ahead, and then one
-more for each acknowledgement from the client. `EntriesFlow` checks the order of the items and tracks the position.
+The *items* of a stream are entry batches and snapshot chunks. The peer sends only a window of replies ahead, and
+more as the client acknowledges them. `EntriesFlow` checks the order of the items and tracks the position.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from zmqraft.constants import (
     ENTRIES_LAST,
     ENTRIES_MORE,
     ENTRIES_NOT_LEADER,
+    ENTRIES_PROBE,
     ENTRIES_SNAPSHOT,
     READ_INDEX,
     REQUEST_CONFIG,
@@ -72,7 +73,7 @@ class EntriesRequest(Request):
     """RequestEntries: a stream of snapshot chunks and entries. The result is None once the stream is complete.
 
     ``deadline`` applies to the whole stream. An item is acknowledged only when it is consumed, so a slow consumer
-    applies backpressure, and the buffer is bounded by the peer's pipeline depth. An interrupted stream is restarted
+    applies backpressure, and the buffer is bounded by the peer's window. An interrupted stream is restarted
     under a new message id once the buffer has drained.
     """
 
@@ -169,6 +170,8 @@ class EntriesRequest(Request):
     def _receive(self, status: int, value: object, index: int | None, parts: list[bytes]) -> Received:
         if status in (ENTRIES_LAST, ENTRIES_MORE):
             return self.flow.receive_entries(status, value, index, parts)
+        if status == ENTRIES_PROBE:
+            return self.flow.receive_probe()
         if status == ENTRIES_SNAPSHOT:
             return self._receive_chunk(value, index, parts)
         raise RemoteProtocolError(f"RequestEntries reply: unknown status {status}")
@@ -207,7 +210,7 @@ class EntriesRequest(Request):
             session.stop_waiting(self)
             self.sink.put(received.item)
         elif received.acknowledgement is not None:
-            # The consumer cannot acknowledge a chunk that is held back.
+            # The consumer cannot acknowledge a probe, or a chunk that is held back.
             session.send([self.id, *self._encode(received.acknowledgement, session)], self)
             session.await_reply(self, now)
         if received.finished:

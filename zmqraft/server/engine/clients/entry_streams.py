@@ -1,9 +1,11 @@
 """Serves the streams of entries and snapshot chunks that clients read with RequestEntries.
 
 Only the leader serves streams. A stream is identified by its *route*: the client's socket identity and the message id.
-It may have only a few unacknowledged replies, its *window*. The window alone does not limit memory, because clients
-never acknowledge the last reply of a stream. So a stream also pauses while its client has too many unread replies (see
-`UnreadReplies`). See docs/protocol.md, "RequestEntries".
+It may have only a few unacknowledged replies, its *window*, which grows with the link for a zmqraft reader (see
+`StreamWindow`). The window alone does not limit memory, because clients never acknowledge the last reply of a stream.
+So a stream also pauses while its client has too many unread replies (see `UnreadReplies`).
+
+See docs/protocol.md, "RequestEntries".
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, SnapshotBase
@@ -21,6 +23,7 @@ from zmqraft.constants import (
     ENTRIES_LAST,
     ENTRIES_MORE,
     ENTRIES_NOT_LEADER,
+    ENTRIES_PROBE,
     ENTRIES_SNAPSHOT,
     INTEGER_MAX,
     PACKED_APPEND_SIZE_MAX,
@@ -30,6 +33,7 @@ from zmqraft.errors import CorruptionError, LocalProtocolError, RemoteProtocolEr
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.packing import pack
 from zmqraft.server.engine.clients.backpressure import UnreadReplies, drop_unencodable
+from zmqraft.server.engine.clients.stream_window import Position, QueueDelay, StreamWindow
 from zmqraft.storage.fs.token_file import corruption_detail
 
 logger = get_logger(__name__)
@@ -41,6 +45,8 @@ STREAMS_PER_CONNECTION_MAX = 64
 #: A *packed* reply has all its entries in two frames, and may be this many times as large as a plain reply. Packed
 #: entries are so cheap that the fixed cost of a reply equals that of hundreds of them.
 _PACKED_FACTOR = 4
+#: Replies grow with the window, so that about this many fill it. Large ones on a slow link would delay writes.
+_REPLIES_PER_WINDOW = 16
 #: Bytes of replies per loop iteration. Without a limit, a busy machine could delay heartbeats until followers time out.
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
 #: The most bytes by which fast writes raise that limit, and the window of a packed stream.
@@ -53,9 +59,6 @@ _RESUME_INTERVAL = 0.01
 _DOWNLOADERS_MAX = 1024
 #: Minimum seconds between log messages about unreadable data, because readers retry.
 _LOG_INTERVAL = 60.0
-
-#: The position in an acknowledgment: (previous index, snapshot offset).
-Position = tuple[int, "int | None"]
 
 
 @dataclass(slots=True)
@@ -71,15 +74,16 @@ class _ServedStream:
     expires_at: float
     #: Whether the client accepts packed entries.
     use_packing: bool
+    window: StreamWindow
+    #: The position of a zmqraft reader's request, until the *probe* is sent: an empty reply to time the round trip.
+    probe_position: Position | None
     #: The snapshot that is being sent.
     snapshot: SnapshotBase | None = None
     #: Tells that snapshot from others with the same index, term and size.
     snapshot_id: str = ""
     #: The offset of the next snapshot chunk.
     offset: int = 0
-    #: The expected acknowledgments, oldest first.
-    unacknowledged: deque[Position] = field(default_factory=deque)
-    #: Whether the next reply may be sent before all earlier ones are acknowledged. This is False after the last
+    #: Whether the starting window allows a reply before all earlier ones are acknowledged. This is False after the last
     #: snapshot chunk, and after an oversized entry.
     pipelined: bool = True
     finished: bool = False
@@ -111,7 +115,7 @@ class EntryStreams:
         self._dropped = dropped
         self._ttl = settings.request_entries_ttl
         self._streams_max = settings.request_entries_high_watermak
-        # The window sizes for entries and for snapshot chunks. zmq-raft calls them "pipelines".
+        # The starting windows for entries and for snapshot chunks. zmq-raft calls them "pipelines".
         self._pipelines = settings.request_entries_pipelines
         self._snapshot_pipelines = settings.request_entries_snapshot_pipelines
         self._entry_size_limit_pipeline = settings.request_entries_entry_size_limit_pipeline
@@ -133,6 +137,7 @@ class EntryStreams:
         self._measured_at = -math.inf
         self._measured_index = 0
         self._boost_size = 0
+        self._queue_delay = QueueDelay()
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -191,9 +196,8 @@ class EntryStreams:
         self._measure_writes(end_index, now)
         stream = self._streams.get(route)
         position = (previous_index, offset)
-        if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == position:
-            # The request acknowledges the oldest reply. Any other request starts a new stream.
-            stream.unacknowledged.popleft()
+        # A learner's link queues only a few messages, so it may drop some of a large window's acknowledgments.
+        if stream is not None and stream.window.acknowledge(position, now, is_cumulative=stream.use_packing):
             self._renew(route, stream, now)
         else:
             self._remove(route)
@@ -207,6 +211,8 @@ class EntryStreams:
                 remaining=count,
                 expires_at=now + self._ttl,
                 use_packing=use_packing,
+                window=StreamWindow(self._queue_delay),
+                probe_position=position if use_packing else None,
             )
             if previous_index < self._log.snapshot.index:
                 # One connection can carry an old and a new download. Only a client that gets the snapshot's id can
@@ -345,30 +351,53 @@ class EntryStreams:
         identity, _ = route
         while not stream.finished:
             if stream.snapshot is not None:
-                if len(stream.unacknowledged) >= self._snapshot_pipelines or self._maybe_pause(route, now):
+                if self._is_full(stream, self._snapshot_pipelines) or self._maybe_pause(route, now):
                     return
-                frames = self._next_chunk(stream, stream.snapshot)
+                frames = self._next_chunk(stream, stream.snapshot, now)
                 self._unread.add_pending(identity, len(frames[-1]))
+                yield from self._maybe_probe(route, stream, now)
                 yield [*route, *frames], None
                 continue
             if stream.previous_index < self._log.snapshot.index:
                 # The next entries were compacted away since the stream began.
-                if stream.unacknowledged:
+                if stream.window:
                     return
                 self._start_snapshot(stream, offset=0)
                 continue
-            window = self._pipelines if stream.pipelined else 1
-            if len(stream.unacknowledged) >= window or self._maybe_pause(route, now):
+            starting_count = self._pipelines if stream.pipelined else 1
+            if self._is_full(stream, starting_count) or self._maybe_pause(route, now):
                 return
-            frames, entries = self._next_entries(stream)
+            frames, entries = self._next_entries(stream, now)
             if entries is not None:
                 self._unread.add_pending(identity, entries.size)
                 if stream.use_packing:
                     frames = frames + pack(entries)
                     entries = None
+            yield from self._maybe_probe(route, stream, now)
             yield [*route, *frames], entries
-        if not stream.unacknowledged:
+        if not stream.window:
             self._remove(route)
+
+    def _maybe_probe(self, route: Route, stream: _ServedStream, now: float) -> Iterator[Reply]:
+        """Yield the probe ahead of a stream's first reply, unless that reply is the only one."""
+        position = stream.probe_position
+        if position is None or stream.finished:
+            return
+        stream.probe_position = None
+        stream.window.add_probe(position, now)
+        yield [*route, *Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_PROBE, None)], None
+
+    def _is_full(self, stream: _ServedStream, starting_count: int) -> bool:
+        """Return whether a stream has filled both its starting window of so many replies, and its measured window."""
+        return len(stream.window) >= starting_count and stream.window.in_flight_size >= self._window_size(stream)
+
+    def _window_size(self, stream: _ServedStream) -> int:
+        """Return the bytes of the measured window that a stream may use now."""
+        # Otherwise, a few stalled readers would reach the total limit on unread replies, which blocks all clients.
+        return stream.window.size if self._unread.is_low else 0
+
+    def _reply_size(self, stream: _ServedStream, starting_size: int) -> int:
+        return max(starting_size, self._window_size(stream) // _REPLIES_PER_WINDOW)
 
     def _maybe_pause(self, route: Route, now: float) -> bool:
         """Pause a stream if this iteration has sent enough, or its client is slow to read. Return whether it did."""
@@ -380,23 +409,23 @@ class EntryStreams:
         self._resume_at = min(self._resume_at, now if is_over_budget else now + _RESUME_INTERVAL)
         return True
 
-    def _next_chunk(self, stream: _ServedStream, snapshot: SnapshotBase) -> list[bytes]:
+    def _next_chunk(self, stream: _ServedStream, snapshot: SnapshotBase, now: float) -> list[bytes]:
         offset = stream.offset
-        chunk = snapshot.read(offset, self._size_max)
+        chunk = snapshot.read(offset, self._reply_size(stream, self._size_max))
         stream.offset += len(chunk)
         if stream.offset >= snapshot.size:
             stream.snapshot = None
             stream.pipelined = False
-            stream.unacknowledged.append((snapshot.index, None))
+            stream.window.add((snapshot.index, None), len(chunk), now)
             stream.previous_index = snapshot.index
         else:
-            stream.unacknowledged.append((stream.previous_index, stream.offset))
+            stream.window.add((stream.previous_index, stream.offset), len(chunk), now)
         position: list[int | str] = [offset, snapshot.size, snapshot.term]
         if stream.use_packing:
             position.append(stream.snapshot_id)
         return Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_SNAPSHOT, position, snapshot.index, [chunk])
 
-    def _next_entries(self, stream: _ServedStream) -> Reply:
+    def _next_entries(self, stream: _ServedStream, now: float) -> Reply:
         encode = Protocols.REQUEST_ENTRIES.encode_response
         first = stream.previous_index + 1
         count = REQUEST_ENTRIES_COUNT_MAX if stream.remaining is None else stream.remaining
@@ -408,7 +437,7 @@ class EntryStreams:
         size_max = self._size_max
         if stream.use_packing:
             boosted_size = min(self._boost_size // self._pipelines, PACKED_APPEND_SIZE_MAX)
-            size_max = max(_PACKED_FACTOR * size_max, boosted_size)
+            size_max = max(self._reply_size(stream, _PACKED_FACTOR * size_max), boosted_size)
         batch = self._log.read(first, last, size_max)
         stream.previous_index = batch.last_index
         if stream.remaining is not None:
@@ -417,7 +446,7 @@ class EntryStreams:
         stream.pipelined = batch.size <= pipelined_size_max
         stream.finished = batch.last_index >= stream.end_index or stream.remaining == 0
         if not stream.finished:
-            stream.unacknowledged.append((batch.last_index, None))
+            stream.window.add((batch.last_index, None), batch.size, now)
         status = ENTRIES_LAST if stream.finished else ENTRIES_MORE
         packed_flag = True if stream.use_packing else None
         return encode(status, packed_flag, batch.last_index), batch

@@ -340,6 +340,9 @@ class CatchUp:
             return
         self._raft.leader_hint = peer_id
         self._served_at = now
+        if status == constants.ENTRIES_PROBE:
+            self._store(self._flow.receive_probe(), peer_id, now, wall_seconds)
+            return
         try:
             if status == constants.ENTRIES_SNAPSHOT:
                 received = self._flow.receive_chunk(value, last_index, rest)
