@@ -231,13 +231,15 @@ def log_responses() -> Samples:
     def new_id() -> bytes:
         return int(WALL_START).to_bytes(4) + next(numbers).to_bytes(8)
 
-    def ask(peer_id: str, protocol: FramesProtocol, *values: object, sender: bytes = b"client") -> list[bytes]:
+    def ask(
+        peer_id: str, protocol: FramesProtocol, *values: object, sender: bytes = b"client", reply: int = 0
+    ) -> list[bytes]:
         message_id = new_id()
         if protocol not in (Protocols.UPDATES, Protocols.APPLY):
             message_id = message_id[-1:]
         cluster.request(peer_id, message_id, protocol.encode_request(protocol.message_type, SECRET, *values), sender)
-        cluster.run_until(lambda: message_id in cluster.client_replies)
-        return [bytes(frame) for frame in cluster.client_replies[message_id][0]]
+        cluster.run_until(lambda: len(cluster.client_replies.get(message_id, ())) > reply)
+        return [bytes(frame) for frame in cluster.client_replies[message_id][reply]]
 
     yield "Updates", ask("1", Protocols.UPDATES, *packing.pack_updates([(new_id(), b"a"), (new_id(), b"b")]))
     yield "Apply", ask("1", Protocols.APPLY, *packing.pack_updates([(new_id(), b"c"), (new_id(), b"d")]))
@@ -262,7 +264,8 @@ def log_responses() -> Samples:
     cluster.peers["1"].compact(2)
     yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS)
     yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0)
-    yield "snapshot chunk", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True)
+    yield "stream probe", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True)
+    yield "snapshot chunk", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True, reply=1)
     yield "snapshot chunk for zmq-raft", ask("1", Protocols.REQUEST_ENTRIES, 0, None, 5)
     yield "denied request", ask("1", FramesProtocol("Call", constants.OBJECT_CALL, "", ""))
     for name, sender in {

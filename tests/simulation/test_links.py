@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from simulator.clients import SimulatedClient
-from simulator.cluster import SimulatedCluster
+from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
+from simulator.subscribers import FeedDriver, Subscribers
 from zmqraft.api import StateMachineBase
+from zmqraft.client.session.entries_request import Snapshots, item_size
+from zmqraft.client.session.session import ClientSession
+from zmqraft.client.session.subscription import Subscription
 
 
 class Blob(StateMachineBase):
@@ -50,6 +56,11 @@ class BlobCluster(SimulatedCluster):
         self.run_until(lambda: self.leader() and self.invariants.logs_are_equal(self.ids), 20.0)
         return sorted(self.alive, key=lambda peer: peer.role != "leader")
 
+    def compact_now(self, peer: SimulatedPeer) -> None:
+        compaction = peer.host.compactor.request(force=True, install=False)
+        peer.wake()
+        self.run_until(compaction.done)
+
     def leader_changes(self) -> list[int]:
         """Return the number of leader changes that each peer has seen."""
         return [len(peer.running.counters.leaders) for peer in self.alive]
@@ -82,9 +93,7 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     (cluster.wipe if is_wiped else cluster.kill)(behind.id)
     cluster.write(size)
     if compacts:
-        compaction = leader.host.compactor.request(force=True, install=False)
-        leader.wake()
-        cluster.run_until(compaction.done)
+        cluster.compact_now(leader)
     cluster.network.bandwidth[leader.id] = 1e6
     cluster.start(behind.id)
     cluster.settle()
@@ -92,6 +101,72 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     assert (behind.role, len(behind.machine.data)) == ("follower", size)
     assert len(cluster.invariants.leaders) == 1
     assert size < cluster.network.sent_sizes[leader.id] < 1.1 * size
+
+
+def read_log(cluster: BlobCluster, leader: SimulatedPeer) -> int:
+    """Read the log with a finite subscription, as a backup and ``zmqraft log read`` do. Return the bytes read."""
+    session = ClientSession([(None, cluster.url_of(leader.id))], secret=SECRET, timeout=0.5, grace_delay_s=0.1)
+    sink = Mock()
+    feed = Subscription(
+        session,
+        sink,
+        last_index=0,
+        follow=False,
+        snapshots=Snapshots.ALL,
+        idle_timeout_s=1.0,
+        retry_delay_s=0.1,
+        buffer_size_max=1 << 20,
+    )
+    driver = FeedDriver(Subscribers(cluster), "reader", session, feed, Random(1))
+    sink.put.side_effect = lambda item: driver.post(partial(feed.consumed, item_size(item)))
+    cluster.run_until(lambda: sink.set_result.called, 60.0)
+    return sum(item_size(*call.args) for call in sink.put.call_args_list)
+
+
+@pytest.mark.parametrize(
+    ("reader", "source", "round_trips_max"),
+    [
+        ("member", "snapshot", 16),
+        ("member", "entries", 10),
+        ("subscriber", "snapshot", 12),
+        ("subscriber", "entries", 11),
+    ],
+)
+def test_round_trips_of_transfer(reader: str, source: str, round_trips_max: int) -> None:
+    """With the starting windows, the data alone would take 69 round trips as a snapshot, and 30 as entries."""
+    size = 9_000_000
+    round_trip = 0.07
+    cluster = BlobCluster(round_trip=round_trip)
+    leader, new, _ = cluster.settle()
+    cluster.wipe(new.id)
+    if source == "snapshot":
+        cluster.write(size)
+        cluster.compact_now(leader)
+    else:
+        for _ in range(30):
+            cluster.write(size // 30)
+    started_at = cluster.now
+    if reader == "member":
+        cluster.start(new.id)
+        cluster.run_until(lambda: new.log.last_index >= leader.log.last_index, 60.0)
+    else:
+        assert read_log(cluster, leader) > size
+    assert (cluster.now - started_at) / round_trip <= round_trips_max
+
+
+def test_backup_and_join_finish_at_two_megabits() -> None:
+    size = 2_000_000
+    cluster = BlobCluster(round_trip=0.07)
+    leader, new, _ = cluster.settle()
+    cluster.wipe(new.id)
+    cluster.write(size)
+    cluster.compact_now(leader)
+    cluster.network.bandwidth[leader.id] = 2e6 / 8
+    assert read_log(cluster, leader) > size
+    cluster.start(new.id)
+    cluster.settle()
+    assert len(cluster.invariants.leaders) == 1
+    assert cluster.network.sent_sizes[leader.id] < 2.2 * size
 
 
 @pytest.mark.quick("0.07-0")

@@ -100,7 +100,7 @@ def _open_state_file(peer: SimulatedPeer) -> StatePersistence:
     return StatePersistence.open(peer.settings.data.state_path, fs=peer.disk)
 
 
-class _FeedDriver(SimulatedDriver):
+class FeedDriver(SimulatedDriver):
     """A driver that also runs a subscription and its SUB socket."""
 
     def __init__(
@@ -178,7 +178,7 @@ class _Consumer:
         self._seeks_oldest = random.random() < 0.3
         self._is_hurried = False
         self._is_closed = False
-        self._driver: _FeedDriver | None = None
+        self._driver: FeedDriver | None = None
         self._follows = True
         # The commit index when the subscription began. It must get there before it ends, or reports that it is fresh.
         self._end_index = 0
@@ -221,14 +221,14 @@ class _Consumer:
         )
         feed.on("fresh", self._on_fresh)
         self._unread = deque()
-        self._driver = _FeedDriver(self._group, self._host_id, session, feed, random)
+        self._driver = FeedDriver(self._group, self._host_id, session, feed, random)
         cluster.trace.note(cluster.now, f"{self._name} subscribes after {self.position}, with follow={follow}")
 
     def _subscribe_later(self) -> None:
         delay = 0.0 if self._is_hurried else self._random.uniform(0.0, _PAUSE_MAX_S)
         self._cluster.call_at(self._cluster.now + delay, self._subscribe)
 
-    def _read(self, driver: _FeedDriver, unread: deque[EntriesItem]) -> None:
+    def _read(self, driver: FeedDriver, unread: deque[EntriesItem]) -> None:
         driver.post(partial(driver.feed.consumed, sum(map(item_size, unread))))
         unread.clear()
 

@@ -464,7 +464,8 @@ class Settings(Section):
         append_entries_rpc_timeout_min: The retransmission timeout of heartbeats.
         append_entries_rpc_timeout_max: The retransmission timeout of entries and snapshot chunks.
         max_log_entry_data_size: The maximum payload of an entry.
-        peer_msg_data_size: The size limit for the entries in one message to a peer.
+        peer_msg_data_size: The size limit for the entries in one message to a peer. For zmqraft readers, it is a
+            starting value.
         request_id_ttl: The retention period of request ids, for deduplication. None disables timestamp checks and
             eviction, regardless of ``request_id_cache_max``.
         request_id_ttl_accept_margin: The tolerated clock skew for the timestamps in request ids.
@@ -473,8 +474,10 @@ class Settings(Section):
         request_entries_high_watermak: The maximum number of concurrent RequestEntries streams. The spelling is
             zmq-raft's.
         request_entries_ttl: The idle timeout of a RequestEntries stream.
-        request_entries_pipelines: The number of responses with entries in flight per stream.
-        request_entries_snapshot_pipelines: The number of snapshot chunks in flight per stream.
+        request_entries_pipelines: The number of responses with entries in flight per stream. For zmqraft readers, it is
+            a starting value.
+        request_entries_snapshot_pipelines: The number of snapshot chunks in flight per stream. For zmqraft readers, it
+            is a starting value.
         request_entries_entry_size_limit_pipeline: The maximum size of a pipelined response. After a larger response,
             the stream waits for an acknowledgement.
         index_file_capacity: The number of entries per index file, rounded up to a power of two.

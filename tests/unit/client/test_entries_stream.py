@@ -185,7 +185,7 @@ class TestOrder:
             (LAST, None, 2, entry_frames(1, 3)),
             (LAST, None, 1, [b"short"]),
             (LAST, None, 1, [entry_frames(1, 1)[0][:12] + b"\x07" + entry_frames(1, 1)[0][13:]]),
-            (4, None, 1, entry_frames(1, 1)),
+            (5, None, 1, entry_frames(1, 1)),
             (0, 5, None, []),
             (SNAPSHOT, None, 100, [b"data"]),
             (SNAPSHOT, [0, 10], 100, [b"data"]),
