@@ -1,4 +1,4 @@
-"""Replicas that copy a large state over a slow link, while the leader keeps writing and compacting."""
+"""Replicas that copy a large state over a slow or distant link, while the leader keeps writing and compacting."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from simulator.applications import _RaftPeer
 from simulator.callers import SimulatedObjectPeer
 from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
+from simulator.repair import SimulatedRepair
 from simulator.runner import Process
 from zmqraft import KeyValue
 from zmqraft.config.settings import ObjectLimits
+from zmqraft.protocol.part_size import PART_SIZE_MAX, granted_part_size, next_part_size
+from zmqraft.replicated.messages import ReadState, encode_request
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -24,6 +27,9 @@ STATE_SIZE = VALUE_SIZE * KEY_COUNT
 #: In bytes per second.
 WRITE_RATE = 150_000
 KINDS = ["follower", "learner", "observer"]
+#: In seconds.
+ROUND_TRIP = 0.07
+COPIES = ["observer", "repair"]
 
 
 class LaggingCluster(SimulatedCluster):
@@ -93,6 +99,8 @@ class LaggingCluster(SimulatedCluster):
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[LaggingCluster]:
     monkeypatch.setattr("zmqraft.replicated.leader.reads.BATCH_SIZE", VALUE_SIZE)
     monkeypatch.setattr("zmqraft.replicated.store.records._PART_SIZE", VALUE_SIZE)
+    monkeypatch.setattr("zmqraft.server.engine.peers.copies.COPY_SIZE_MAX", VALUE_SIZE)
+    monkeypatch.setattr("zmqraft.protocol.part_size.PART_SIZE_MAX", 4 * VALUE_SIZE)
     yield (cluster := LaggingCluster())
     for process in cluster.processes:
         process.close()
@@ -147,3 +155,75 @@ def test_full_disk_releases_the_log(cluster: LaggingCluster, monkeypatch: pytest
     monkeypatch.setattr(type(cluster.source.running), "spare_size", 2 * STATE_SIZE)
     cluster.run(4.0)
     assert cluster.status["laggingReaders"] == {cluster.behind.id: "disk"}
+
+
+def copy_at_a_distance(cluster: LaggingCluster, kind: str, rate: float, lost_part: int = 0) -> tuple[float, list[int]]:
+    """Return the round trips from the first part of a copy to its end, and the number of values in each part."""
+    cluster._write = lambda: None
+    cluster.run(0.5)
+    times = []
+    counts = []
+
+    def record(is_reply: bool, _source: str, _target: str, frames: list[bytes]) -> bool:
+        count = sum(map(len, frames)) // VALUE_SIZE
+        if not is_reply or not count:
+            return True
+        times.append(cluster.now)
+        counts.append(count)
+        return len(counts) != lost_part
+
+    cluster.network.filter = record
+    cluster.network.delay_min = cluster.network.delay_max = ROUND_TRIP / 2
+    cluster.set_link(rate)
+    if kind == "observer":
+        cluster.await_catch_up(cluster.start_reader(kind))
+    else:
+        repair_snapshot(cluster)
+    return (cluster.now - times[0]) / ROUND_TRIP, counts
+
+
+def repair_snapshot(cluster: LaggingCluster) -> None:
+    source = cluster.source
+    source.host.compactor.request(force=True, install=False)
+    source.wake()
+    cluster.run_until(lambda: source.log.snapshot.index == source.log.last_index)
+    damaged = cluster.behind
+    damaged.disk.flip(str(damaged.settings.data.snapshot_path), 0, 1)
+    outcomes = []
+    cluster.on_start_failure = lambda peer, error: SimulatedRepair(cluster, peer, error, outcomes.append)
+    cluster.start(damaged.id)
+    cluster.run_until(lambda: outcomes == [None], 90.0)
+
+
+@pytest.mark.parametrize("kind", COPIES)
+def test_parts_grow_on_a_fast_link_and_take_one_round_trip_each(cluster: LaggingCluster, kind: str) -> None:
+    round_trips, counts = copy_at_a_distance(cluster, kind, rate=1e9)
+    assert round_trips < KEY_COUNT / 4 + 4
+    assert max(counts) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", COPIES)
+def test_parts_stay_small_on_a_slow_link(cluster: LaggingCluster, kind: str) -> None:
+    _, counts = copy_at_a_distance(cluster, kind, rate=VALUE_SIZE / (2 * ROUND_TRIP))
+    assert counts == [1] * KEY_COUNT
+
+
+@pytest.mark.slow
+def test_repair_repeats_a_lost_chunk_but_no_slow_one(cluster: LaggingCluster) -> None:
+    _, counts = copy_at_a_distance(cluster, "repair", rate=VALUE_SIZE, lost_part=5)
+    assert counts == [1] * (KEY_COUNT + 1)
+
+
+def test_long_queue_does_not_count_as_distance() -> None:
+    assert next_part_size(VALUE_SIZE, seconds=0.4, round_trip=0.3) < VALUE_SIZE
+
+
+def test_sender_limits_the_requested_size() -> None:
+    assert granted_part_size(2**32, size_min=1) == PART_SIZE_MAX
+
+
+def test_requested_size_keeps_the_header_that_older_leaders_accept() -> None:
+    _, (header, body) = encode_request(ReadState(1, None, size=256))
+    assert header.endswith(b"\x93\xa9ReadState\x01\xc0")
+    assert body == b"\0\0\1\0"

@@ -160,6 +160,7 @@ def test_damaged_snapshot_needs_no_leader(order: str, offset: int, scenario: Sce
 @pytest.mark.parametrize("event", ["newer snapshot", "donor is gone"])
 def test_interrupted_download_starts_over(monkeypatch: pytest.MonkeyPatch, event: str) -> None:
     monkeypatch.setattr(copies, "COPY_SIZE_MAX", 1)
+    monkeypatch.setattr("zmqraft.protocol.part_size.PART_SIZE_MAX", 1)
     scenario = Scenario()
     cluster = scenario.cluster
     for peer_id in cluster.ids:

@@ -51,6 +51,7 @@ _AFTER_BYTES: Final = 64 * MIB
 _SCALED: Final = {
     "Limits": ("apply_size_max", "catch_up_margin"),
     "constants": ("SMALL_INDEX_FILE_SIZE", "INDEX_FILE_DATA_SIZE_MAX"),
+    "protocol.part_size": ("PART_SIZE_MAX",),
     "server.engine.clients.entry_streams": ("ITERATION_SIZE_MAX", "_BOOST_SIZE_MAX"),
     "server.engine.clients.log_readers": ("_SNAPSHOT_SIZE_MIN",),
     "server.engine.clients.stream_window": ("WINDOW_SIZE_MAX",),

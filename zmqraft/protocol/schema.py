@@ -325,7 +325,7 @@ class Protocols:
     COPY_SNAPSHOT: Final = FramesProtocol(
         "CopySnapshot",
         constants.COPY_SNAPSHOT,
-        "offset:uint",
+        "offset:uint size:uint?",
         "index:uint term:uint size:uint offset:uint context:bytes chunk:bytes removed:string*",
     )
     #: Extension: the leader sends its commit index to a follower that has all committed entries. No response.

@@ -37,6 +37,7 @@ from zmqraft.errors import RESYNC_REMEDY, CorruptionError, LocalProtocolError, R
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import encode_position
 from zmqraft.protocol.packing import unpack
+from zmqraft.protocol.part_size import next_part_size
 from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.engine.clients.backpressure import drop_unencodable
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
@@ -72,6 +73,7 @@ _CAPABILITIES_TAG: Final = b"z"
 _CONFIG_TAG: Final = b"m"
 _LOG_INFO_TAG: Final = b"i"
 _ENTRIES_TAG: Final = b"e"
+_PING_TAG: Final = b"p"
 _COUNTER_SIZE: Final = 3
 
 
@@ -109,6 +111,10 @@ class _Download:
     size: int = 0
     #: None until the first chunk arrives.
     writer: SnapshotWriter | None = None
+    #: The seconds that a small response takes, or 0 if that is unknown.
+    round_trip: float = 0.0
+    #: The message id of the latest request for a chunk.
+    message_id: bytes = b""
 
     @property
     def offset(self) -> int:
@@ -280,18 +286,13 @@ class Repair:
         if self._download is not None and now >= self._download.active_at + _DOWNLOAD_TIMEOUT:
             self._download.abort()
             self._download = None
-        if self._download is not None and now >= self._download.active_at + _ROUND_INTERVAL:
-            self._request_chunk(self._download)
         if self._offers and self._download is None:
             self._accept_newest_offer(now)
         self._offers.clear()
         secret = self._settings.secret
         for peer_id in self.urls:
             self._request_copy(peer_id)
-            # Ask as a client does, since the member list is enough. A peer's request would also return log positions.
-            asks_as_peer = False
-            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, asks_as_peer)
-            self._send(peer_id, _CONFIG_TAG, request)
+            self._request_config(peer_id, _CONFIG_TAG)
             if self.needs_snapshot:
                 # A member refuses to force a snapshot until it knows that this peer does not run zmq-raft.
                 values = (constants.CAPABILITIES, secret, self._settings.id, self._identities.run_id)
@@ -300,26 +301,47 @@ class Repair:
     def _accept_newest_offer(self, now: float) -> None:
         peer_id = max(self._offers, key=self._offers.__getitem__)
         if self._offers[peer_id] > 0:
-            self._download = _Download(peer_id, now)
-            self._request_chunk(self._download)
+            self._start_download(peer_id, now)
             return
         # There is nothing to copy, and no need to: this peer has every entry.
         SnapshotFile.create(self._path, 0, 0, kept_max=self._settings.old_snapshots_max, fs=self._fs).close()
         self.is_done = True
         logger.warning("%s: replaced the snapshot with an empty one, because the log is complete", self._settings.id)
 
-    def _send(self, peer_id: str, tag: bytes, frames: list[bytes]) -> None:
+    def _send(self, peer_id: str, tag: bytes, frames: list[bytes]) -> bytes:
+        """Queue a request, and return its message id."""
         self._message_count = (self._message_count + 1) % 256**_COUNTER_SIZE
         message_id = self._message_count.to_bytes(_COUNTER_SIZE, "big") + tag
         self._requests.append((peer_id, [message_id, *frames]))
+        return message_id
+
+    def _request_config(self, peer_id: str, tag: bytes) -> None:
+        # Ask as a client does, since the member list is enough. A peer's request would also return log positions.
+        asks_as_peer = False
+        values = (constants.REQUEST_CONFIG, self._settings.secret, asks_as_peer)
+        self._send(peer_id, tag, Protocols.REQUEST_CONFIGURATION.encode_request(*values))
 
     def _request_copy(self, peer_id: str) -> None:
         values = (constants.COPY_ENTRIES, self._settings.secret, self._next_index, self._last_index)
         self._send(peer_id, _COPY_TAG, Protocols.COPY_ENTRIES.encode_request(*values))
 
-    def _request_chunk(self, download: _Download) -> None:
-        values = (constants.COPY_SNAPSHOT, self._settings.secret, download.offset)
-        self._send(download.peer_id, _SNAPSHOT_TAG, Protocols.COPY_SNAPSHOT.encode_request(*values))
+    def _start_download(self, peer_id: str, now: float) -> None:
+        self._download = _Download(peer_id, now)
+        self._request_config(peer_id, _PING_TAG)
+        self._request_chunk(self._download)
+
+    def _request_chunk(self, download: _Download, size: int | None = None) -> None:
+        values = (constants.COPY_SNAPSHOT, self._settings.secret, download.offset, size)
+        request = Protocols.COPY_SNAPSHOT.encode_request(*values)
+        download.message_id = self._send(download.peer_id, _SNAPSHOT_TAG, request)
+
+    def _maybe_retry_chunk(self, peer_id: str, answered_id: bytes, now: float) -> None:
+        """Request an overdue chunk again if a later request was answered. A timer alone would flood a slow link."""
+        download = self._download
+        if download is None or download.peer_id != peer_id:
+            return
+        if answered_id > download.message_id and now >= download.active_at + _ROUND_INTERVAL:
+            self._request_chunk(download)
 
     def _request_committed(self, leader_id: str) -> None:
         """Request the leader's committed entries in the corrupt range."""
@@ -364,10 +386,18 @@ class Repair:
             self._receive_chunk(peer_id, response, now)
         elif tag == _CONFIG_TAG:
             self._receive_config(peer_id, response)
+            self._maybe_retry_chunk(peer_id, message_id, now)
+        elif tag == _PING_TAG:
+            self._receive_ping(peer_id, now)
         elif tag == _LOG_INFO_TAG:
             self._receive_log_info(peer_id, response)
         elif tag == _ENTRIES_TAG:
             self._receive_committed(peer_id, message_id, response)
+
+    def _receive_ping(self, peer_id: str, now: float) -> None:
+        download = self._download
+        if download is not None and download.peer_id == peer_id:
+            download.round_trip = now - download.active_at
 
     def _receive_copy(self, peer_id: str, response: list[bytes], now: float) -> None:
         snapshot_index, first_index, table, data = Protocols.COPY_ENTRIES.decode_response(response)
@@ -386,8 +416,7 @@ class Repair:
         # Copying entries is cheaper than copying a snapshot, so give the other members one round to send them.
         snapshot_covers_entry = snapshot_index >= self._next_index
         if snapshot_covers_entry and self._download is None and self._round_count > 1:
-            self._download = _Download(peer_id, now)
-            self._request_chunk(self._download)
+            self._start_download(peer_id, now)
 
     def _receive_offer(self, peer_id: str, index: int) -> None:
         self._reasons[peer_id] = f"has a snapshot of index {index}" if index else "has no snapshot"
@@ -487,9 +516,10 @@ class Repair:
             self._request_chunk(download)
             return
         writer.write(chunk)
+        seconds = now - download.active_at
         download.active_at = now
         if download.offset < size:
-            self._request_chunk(download)
+            self._request_chunk(download, next_part_size(len(chunk), seconds, download.round_trip))
             return
         writer.finish().close()
         self.is_done = True
@@ -549,7 +579,8 @@ class Repair:
             entries = read_intact(self._settings.data.log_path, first, max(first, last), COPY_SIZE_MAX, fs=self._fs)
             return encode_copy(entries, self._snapshot)
         if message_type == constants.COPY_SNAPSHOT and not self.needs_snapshot:
-            _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(request)
+            # Ignore the requested size, because a repair limits only the number of unread replies.
+            _, _, offset, _ = Protocols.COPY_SNAPSHOT.decode_request(request)
             if offset == 0:
                 self._downloaders.append(identity)
             elif identity not in self._downloaders:

@@ -822,7 +822,7 @@ class ClientRequests:
 
     def _copy_snapshot(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Send a chunk of the snapshot to a peer that repairs its log; see `Repair`."""
-        _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(frames)
+        _, _, offset, chunk_size = Protocols.COPY_SNAPSHOT.decode_request(frames)
         if not self._can_send_large(identity):
             return
         if not self.streams.admit_download(identity, offset):
@@ -830,7 +830,8 @@ class ClientRequests:
         snapshot = self._log.snapshot
         if self._raft.is_leader:
             self.log_readers.record(identity, "a repairing peer", snapshot.index, now, is_copying=True)
-        self._send_large(identity, message_id, encode_snapshot_copy(snapshot, offset, self._raft.removed))
+        response = encode_snapshot_copy(snapshot, offset, self._raft.removed, chunk_size or 0)
+        self._send_large(identity, message_id, response)
 
     def _can_send_large(self, identity: bytes) -> bool:
         """Return whether a client reads its replies fast enough for a large one. If not, count the dropped request."""

@@ -12,9 +12,10 @@ from typing import Final
 from zmqraft.api import SnapshotBase
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.packing import pack
+from zmqraft.protocol.part_size import granted_part_size
 from zmqraft.storage.snapshot.context import encode_context
 
-#: The bytes of entries, or of a snapshot, per response.
+#: The bytes of entries, or of a snapshot, per response. A peer can request larger chunks of a snapshot.
 COPY_SIZE_MAX: Final = 256 << 10
 
 
@@ -29,12 +30,14 @@ def encode_copy(entries: EntryBatch | None, snapshot: SnapshotBase) -> list[byte
     return Protocols.COPY_ENTRIES.encode_response(snapshot.index, first_index, table, data)
 
 
-def encode_snapshot_copy(snapshot: SnapshotBase, offset: int, removed: Collection[str]) -> list[bytes]:
+def encode_snapshot_copy(
+    snapshot: SnapshotBase, offset: int, removed: Collection[str], chunk_size: int = 0
+) -> list[bytes]:
     """Return the response to a `Protocols.COPY_SNAPSHOT` request. ``removed`` has the ids of all former members."""
     # Only the first chunk carries the snapshot's metadata.
     context = b""
     if offset == 0:
         context = encode_context(replace(snapshot.context, requests_expired_until=snapshot.requests_expired_until))
-    chunk = snapshot.read(offset, COPY_SIZE_MAX)
+    chunk = snapshot.read(offset, granted_part_size(chunk_size, COPY_SIZE_MAX))
     values = (snapshot.index, snapshot.term, snapshot.size, offset, context, chunk, sorted(removed))
     return Protocols.COPY_SNAPSHOT.encode_response(*values)
