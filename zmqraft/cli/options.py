@@ -61,10 +61,8 @@ _namespace_option = click.option(
     "--ns",
     "namespace",
     metavar="KEY",
-    envvar=CONSOLE_NAMESPACE,
-    default=NAMESPACE_DEFAULT,
-    show_default=True,
-    help="Top-level key in that file.",
+    default=lambda: os.environ.get(CONSOLE_NAMESPACE, NAMESPACE_DEFAULT),
+    help=f"Top-level key in that file.  [default: {NAMESPACE_DEFAULT}]",
 )
 _config_option = click.option(
     "-c",
