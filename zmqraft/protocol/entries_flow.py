@@ -138,11 +138,12 @@ class EntriesFlow:
             self._snapshot = None
             self._snapshot_offset = None
 
-    def receive_probe(self) -> Received:
-        """Handle a response whose status is `ENTRIES_PROBE`."""
-        if self._more_follow:
-            # The peer has lost the stream, and has taken an acknowledgement for a new request. Acknowledging the probe
-            # out of turn would start yet another stream.
+    def receive_probe(self, offset: object, index: int | None) -> Received:
+        """Handle a response whose status is `ENTRIES_PROBE`. Its stream begins at ``index`` and ``offset``."""
+        own_index, _, own_offset = self.position
+        if self._more_follow and (index, offset) != (own_index, own_offset):
+            # The peer has lost the stream, and has taken an earlier acknowledgement for a new request. Acknowledging
+            # the probe out of turn would start yet another stream.
             return Received(None, restart=True)
         return Received(None, acknowledgement=self.position)
 

@@ -376,7 +376,7 @@ def test_streams_whole_log(is_zmqraft: bool, replies_min: int) -> None:
         )
         if is_zmqraft and count == 0:
             assert status == PROBE
-            reply = flow.receive_probe()
+            reply = flow.receive_probe(value, last_index)
         else:
             assert (value is True) == is_zmqraft
             reply = flow.receive_entries(status, value, last_index, rest)

@@ -54,6 +54,9 @@ class Link:
         heapq.heappush(self._requests, (self.now, reader, self._flows[reader].position))
         return reader
 
+    def queue_other_traffic(self, seconds: float) -> None:
+        self._busy_until = max(self._busy_until, self.now + seconds)
+
     def run(self, round_trips: int) -> None:
         self.sizes.clear()
         self.delays.clear()
@@ -83,7 +86,7 @@ class Link:
         flow = self._flows[reader]
         status, value, index, rest = Protocols.REQUEST_ENTRIES.decode_response(frames)
         if status == ENTRIES_PROBE:
-            received = flow.receive_probe()
+            received = flow.receive_probe(value, index)
         elif status == ENTRIES_SNAPSHOT:
             received = flow.receive_chunk(value, index, rest)
         else:
@@ -136,6 +139,17 @@ def test_limits(megabits: int, is_zmqraft: bool, window_size: int, chunk_size: i
     assert max(link.sizes) == pytest.approx(chunk_size, rel=0.01)
 
 
+def test_queue_of_other_traffic_does_not_last() -> None:
+    link = Link(50)
+    link.add_reader()
+    for _ in range(40):
+        link.queue_other_traffic(0.3)
+        link.run(1)
+    link.run(250)
+    link.run(50)
+    assert max(link.delays) < 2 * ROUND_TRIP
+
+
 def test_stalled_readers_do_not_block_other_clients() -> None:
     link = Link(10_000)
     for _ in range(10):
@@ -158,6 +172,8 @@ def test_lost_acknowledgements_do_not_restart_the_stream() -> None:
 def test_probe_in_mid_stream_restarts_the_reader() -> None:
     flow = EntriesFlow(0)
     flow.receive_chunk([0, 10, 1], 9, [b"abc"])
-    assert flow.receive_probe().restart
+    assert flow.receive_probe(1, 0).restart
+    # A stream that has expired during one large reply goes on, because a restart would repeat the next reply.
+    assert flow.receive_probe(3, 0).acknowledgement == (0, None, 3)
     flow.restart(same_peer=True)
-    assert flow.receive_probe().acknowledgement == (0, None, 3)
+    assert flow.receive_probe(3, 0).acknowledgement == (0, None, 3)

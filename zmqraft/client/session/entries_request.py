@@ -171,7 +171,7 @@ class EntriesRequest(Request):
         if status in (ENTRIES_LAST, ENTRIES_MORE):
             return self.flow.receive_entries(status, value, index, parts)
         if status == ENTRIES_PROBE:
-            return self.flow.receive_probe()
+            return self.flow.receive_probe(value, index)
         if status == ENTRIES_SNAPSHOT:
             return self._receive_chunk(value, index, parts)
         raise RemoteProtocolError(f"RequestEntries reply: unknown status {status}")

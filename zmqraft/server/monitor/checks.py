@@ -831,10 +831,10 @@ def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
         shrink = "delete data with commands, which the cluster still accepts"
     elif _lacks_state_machine(cluster, peer):
         shrink = "restart it with the state machine of the other members"
-    elif peer.status.get("keepBytes") and _is_catching_up(cluster, peer):
-        shrink = "wait until it has caught up, because it can delete no entries before it has applied them"
     elif _is_plain_log(peer) and not peer.status.get("discard"):
         shrink = _BOUND_PLAIN_LOG
+    elif peer.status.get("keepBytes") and _is_catching_up(cluster, peer):
+        shrink = "wait until it has caught up, because it can delete no entries before it has applied them"
     elif peer.status.get("discard") and (blocker := peer.status["compactionWaitsFor"]):
         shrink = f"unblock the compaction (see zmqraft status){cluster.quote(blocker)}"
     elif peer.status.get("discard"):

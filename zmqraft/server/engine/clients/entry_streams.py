@@ -385,7 +385,8 @@ class EntryStreams:
             return
         stream.probe_position = None
         stream.window.add_probe(position, now)
-        yield [*route, *Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_PROBE, None)], None
+        index, offset = position
+        yield [*route, *Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_PROBE, offset, index)], None
 
     def _is_full(self, stream: _ServedStream, starting_count: int) -> bool:
         """Return whether a stream has filled both its starting window of so many replies, and its measured window."""

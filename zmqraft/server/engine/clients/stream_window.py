@@ -22,6 +22,13 @@ _GAIN_MIN = 1.125
 _PROCESSING_TIME = 0.005
 #: A coarse clock can measure a round trip of zero.
 _ROUND_TRIP_MIN = 0.0001
+#: The interval at which all streams shrink together to see the true distance, as in BBR's ProbeRTT. A stream that began
+#: behind other traffic would otherwise keep up that queue forever.
+_DRAIN_INTERVAL = 5.0
+#: The fraction of its size to which a window shrinks then.
+_DRAIN_GAIN = 0.25
+#: After this time without any acknowledgment, the streams have left no queue. No drain takes longer.
+_IDLE_TIME = 1.0
 
 #: The position in an acknowledgment: (previous index, snapshot offset).
 Position = tuple[int, "int | None"]
@@ -36,6 +43,15 @@ class QueueDelay:
 
     seconds: float = 0.0
     measured_at: float = -math.inf
+    #: When the current or next drain begins.
+    drain_at: float = math.inf
+
+    def record(self, seconds: float, now: float) -> None:
+        """Record a measurement, and schedule the next drain."""
+        if now > min(self.measured_at, self.drain_at) + _IDLE_TIME:
+            self.drain_at = now + _DRAIN_INTERVAL
+        self.seconds = seconds
+        self.measured_at = now
 
 
 @dataclass(slots=True)
@@ -102,8 +118,7 @@ class StreamWindow:
         round_trip = max(now - reply.sent_at, _ROUND_TRIP_MIN)
         self._round_trip_min = min(self._round_trip_min, round_trip)
         self._idle_round_trip = min(self._idle_round_trip, round_trip)
-        self._queue_delay.seconds = round_trip - self._idle_round_trip
-        self._queue_delay.measured_at = now
+        self._queue_delay.record(round_trip - self._idle_round_trip, now)
 
         target_round_trip = max(_GAIN * self._idle_round_trip, _GAIN_MIN * self._round_trip_min) + _PROCESSING_TIME
         rate = reply.in_flight_size / round_trip
@@ -111,3 +126,5 @@ class StreamWindow:
         # Without a delay, a low rate shows only that the leader had sent little.
         if size > self.size or round_trip > target_round_trip:
             self.size = size
+        if 0 <= now - self._queue_delay.drain_at < _GAIN * self._round_trip_min + _PROCESSING_TIME:
+            self.size = min(self.size, int(_DRAIN_GAIN * size))

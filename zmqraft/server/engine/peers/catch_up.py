@@ -341,7 +341,7 @@ class CatchUp:
         self._raft.leader_hint = peer_id
         self._served_at = now
         if status == constants.ENTRIES_PROBE:
-            self._store(self._flow.receive_probe(), peer_id, now, wall_seconds)
+            self._store(self._flow.receive_probe(value, last_index), peer_id, now, wall_seconds)
             return
         try:
             if status == constants.ENTRIES_SNAPSHOT:
