@@ -28,6 +28,14 @@ def endless_snapshot() -> Mock:
     return Mock(snapshot=snapshot, last_index=9)
 
 
+def backlog(count: int, size: int) -> MemoryLog:
+    log = MemoryLog()
+    for index in range(1, count + 1):
+        entry = LogEntry(index, 1, EntryType.STATE, new_request_id(WALL_START), bytes(size))
+        log.append(EntryBatch.from_entries([entry]))
+    return log
+
+
 class Link:
     """A leader's streams, its router, and readers that acknowledge at once."""
 
@@ -69,6 +77,9 @@ class Link:
             self._send(self.streams.resume(self.now))
         self.now = end
 
+    def delay_acknowledgements(self, until: float) -> None:
+        self._requests = sorted((max(at, until + at / 1000), *rest) for at, *rest in self._requests)
+
     def _send(self, replies: Iterator[Reply]) -> None:
         for (reader, _, *frames), _ in replies:
             size = sum(map(len, frames))
@@ -107,13 +118,21 @@ def test_reader_fills_link_and_delays_writes_by_about_one_round_trip(megabits: i
 
 
 def test_transfer_of_large_entries_does_not_count_as_distance() -> None:
-    log = MemoryLog()
-    entries = [LogEntry(index, 1, EntryType.STATE, new_request_id(WALL_START), bytes(MIB)) for index in range(1, 9)]
-    log.append(EntryBatch.from_entries(entries))
-    link = Link(100, log, round_trip=0.02)
+    link = Link(100, backlog(8, MIB), round_trip=0.02)
     link.add_reader()
     link.run(50)
     assert max(link.delays) < 1.1 * MIB / link.rate
+
+
+@pytest.mark.parametrize("pause", [0.04, 0.07, 0.1, 0.3])
+def test_pause_at_the_start_does_not_count_as_distance(pause: float) -> None:
+    """The starting window queues 0.1 s on this link. Twice that would reach the election timeout."""
+    link = Link(100, backlog(32, 250 * KIB), round_trip=0.02)
+    link.add_reader()
+    link.run(1)
+    link.delay_acknowledgements(pause)
+    link.run(50)
+    assert max(link.delays) < 0.15
 
 
 def test_later_readers_do_not_mistake_the_queue_for_distance() -> None:

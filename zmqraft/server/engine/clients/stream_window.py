@@ -61,6 +61,8 @@ class _SentReply:
     sent_at: float
     #: The bytes in flight when it was sent, including its own. They all arrive within its round trip.
     in_flight_size: int
+    #: The latest round trip when it was sent, which is about how long it took to send those bytes.
+    previous_round_trip: float
 
 
 class StreamWindow:
@@ -73,6 +75,8 @@ class StreamWindow:
         self._queue_delay = queue_delay
         self._replies: deque[_SentReply] = deque()
         self._probe: _SentReply | None = None
+        self._probe_returned_at = math.inf
+        self._round_trip = 0.0
         self._round_trip_min = math.inf
         # The estimated round trip without any queue.
         self._idle_round_trip = math.inf
@@ -82,12 +86,12 @@ class StreamWindow:
 
     def add_probe(self, position: Position, now: float) -> None:
         """Record an empty first reply. The round trip of a large one would include its transfer."""
-        self._probe = _SentReply(position, 0, now, 0)
+        self._probe = _SentReply(position, 0, now, 0, 0.0)
 
     def add(self, position: Position, size: int, now: float) -> None:
         """Record a reply of ``size`` bytes, which the reader will acknowledge with ``position``."""
         self.in_flight_size += size
-        self._replies.append(_SentReply(position, size, now, self.in_flight_size))
+        self._replies.append(_SentReply(position, size, now, self.in_flight_size, self._round_trip))
 
     def acknowledge(self, position: Position, now: float, *, is_cumulative: bool) -> bool:
         """Handle an acknowledgment. Return False unless it matches the oldest reply, or any if ``is_cumulative``."""
@@ -107,22 +111,29 @@ class StreamWindow:
         return False
 
     def _measure_distance(self, probe: _SentReply, now: float) -> None:
+        self._probe_returned_at = now
         self._round_trip_min = now - probe.sent_at
         self._idle_round_trip = self._round_trip_min
         if self._queue_delay.measured_at > probe.sent_at:
             self._idle_round_trip = max(self._round_trip_min - self._queue_delay.seconds, 0.0)
 
     def _resize(self, reply: _SentReply, now: float) -> None:
-        if self._round_trip_min == math.inf:
+        if self._probe_returned_at == math.inf:
             return
         round_trip = max(now - reply.sent_at, _ROUND_TRIP_MIN)
+        self._round_trip = round_trip
         self._round_trip_min = min(self._round_trip_min, round_trip)
         self._idle_round_trip = min(self._idle_round_trip, round_trip)
         self._queue_delay.record(round_trip - self._idle_round_trip, now)
+        if reply.sent_at < self._probe_returned_at:
+            return  # One pause of either process can delay the whole first round trip, which would look like distance.
 
         target_round_trip = max(_GAIN * self._idle_round_trip, _GAIN_MIN * self._round_trip_min) + _PROCESSING_TIME
-        rate = reply.in_flight_size / round_trip
-        size = min(int(rate * target_round_trip), WINDOW_SIZE_MAX)
+        # After a pause, acknowledgments arrive in a burst, which would overstate the rate.
+        rate = reply.in_flight_size / max(round_trip, reply.previous_round_trip)
+        # As in TCP's slow start, an acknowledgment adds at most its own bytes, so one wrong sample does little harm.
+        grown_size = max(self.size, reply.in_flight_size) + reply.size
+        size = min(int(rate * target_round_trip), grown_size, WINDOW_SIZE_MAX)
         # Without a delay, a low rate shows only that the leader had sent little.
         if size > self.size or round_trip > target_round_trip:
             self.size = size
