@@ -16,6 +16,7 @@ from bench.scenarios.aging import aging
 from bench.scenarios.calls import calls
 from bench.scenarios.check import check
 from bench.scenarios.compare import compare
+from bench.scenarios.distance import distance
 from bench.scenarios.floods import floods
 from bench.scenarios.goals import goals
 from bench.scenarios.large import large
@@ -44,6 +45,7 @@ cli = click.Group(
         catch_up,
         check,
         compare,
+        distance,
         floods,
         goals,
         idle,

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from bench.__main__ import main
+from bench.harness.delay import missing_for_delay
 from bench.harness.processes import python_environment
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import compare, goals, scale, streaming
@@ -21,6 +22,7 @@ from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
 from support.missing import linux_only
+from support.namespaces import missing_for_network
 from zmqraft import __version__
 
 pytestmark = linux_only("the benchmarks")
@@ -193,6 +195,28 @@ def test_scale(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     status, output, errors = bench("scale --seconds 0.1")
     assert status == 0, errors
     assert re.search(r"^\| tiny +\| +[\d,]+/s \|.* MiB \| +0 \|", output, re.M)
+
+
+def test_distance(data_dir: Path) -> None:
+    """Runs in its own process, which never leaves the benchmark's network namespace."""
+    if missing := missing_for_delay() or missing_for_network():
+        pytest.skip(missing)
+    options = ["--mib=1", "--rounds=1", "--seconds=0.1", f"--data-dir={data_dir}"]
+    command = [sys.executable, "-m", "bench", "distance", *options]
+    output = subprocess.check_output(command, cwd=data_dir, env=python_environment(), text=True)
+    assert len(re.findall(r"^\| .*: zmqraft +(\| +[\d.]+ m?s ){2}\|$", output, re.M)) == 5
+    # Lower bounds hold on a machine of any speed.
+    latencies_ms = dict(re.findall(r"^\| (.*?) +\|.*\| +([\d.]+) ms \|$", output, re.M))
+    assert float(latencies_ms["round trip: plain TCP"]) >= 70
+    assert float(latencies_ms["write: zmqraft"]) >= 2 * 70
+    assert float(latencies_ms["linearizable read: zmqraft"]) >= 2 * 70
+
+
+def test_published_distance_needs_etcd(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
+    status, _, errors = bench("distance --docs")
+    assert status == 1
+    assert "--docs needs etcd, but not wanted" in errors
 
 
 def test_usage_error_is_one_line(bench: Bench) -> None:
