@@ -47,6 +47,7 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         ("sizing", "step | elapsed time"),
         ("sizing", "item | bytes"),
         ("sizing", "peak MiB with rows | snapshot"),
+        ("sizing", "operation | at 2 ms"),
         ("sizing", "setup | writes"),
         ("sizing", "1,000,000 keys, 180 s | zmqraft"),
     ],
