@@ -58,7 +58,7 @@ def log(directory: Path, entries: int, size: int) -> None:
 
 
 def _batches(count: int, size_bytes: int) -> Iterator[EntryBatch]:
-    """Yield batches of entries with unique data and request IDs."""
+    """Yield batches of entries with unique data and request ids."""
     builder, now = BatchBuilder(), int(time.time()).to_bytes(4, "big")
     for index in range(1, count + 1):
         data = index.to_bytes(8, "big") * (size_bytes // 8 + 1)

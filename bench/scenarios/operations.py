@@ -19,7 +19,7 @@ ENTRY_COUNT: Final = 1024
 DATA: Final = b"x" * 128
 SECRET: Final = b"secret"
 NOW: Final = 1_800_000_000
-#: Like the request IDs of clients: a timestamp, then a unique suffix.
+#: Like the request ids of clients: a timestamp, then a unique suffix.
 REQUEST_IDS: Final = [NOW.to_bytes(4, "big") + number.to_bytes(8, "big") for number in range(100 * ENTRY_COUNT)]
 #: The number of samples per operation, and the approximate duration of each.
 SAMPLES: Final = 3

@@ -75,7 +75,7 @@ def _read_stdin(chomp: bool) -> Iterator[bytes]:
 def _append(
     client: ZmqRaftClient, lines: Iterable[bytes], timeout: float, request_id: bytes | None
 ) -> Iterator[tuple[bytes, int]]:
-    """Append the lines, and yield the request ID and index of each, in order.
+    """Append the lines, and yield the request id and index of each, in order.
 
     A separate thread reads and submits the lines, so that waiting for the next line never delays a result.
     """

@@ -32,7 +32,7 @@ def configure(tmp_path: Path, count: int = 1, **compact: Any) -> Path:
 
 
 def fill(tmp_path: Path, count: int) -> None:
-    """Write ``count`` entries, and 32 entries of the next day, so that the earlier request IDs expire."""
+    """Write ``count`` entries, and 32 entries of the next day, so that the earlier request ids expire."""
     log = FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap", capacity=8)
     entries = [make_entry(at, 1, b"%d" % at) for at in range(1, count + 33)]
     for position, entry in enumerate(entries[count:], count):
@@ -68,7 +68,7 @@ def test_single_peer(tmp_path: Path, machine: str) -> None:
         peer.submit(b"more").result(WAIT_TIMEOUT_S)
         assert peer.last_applied == 54
         assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "in use by another process")
-    # The new request IDs have not expired, so only --force compacts their entries.
+    # The new request ids have not expired, so only --force compacts their entries.
     for flags, index in (((), 20), (("--force",), 55)):
         result = run_command("data", "compact", "-c", config, *flags, "a")
         assert (result.returncode, b"index %d, " % index in result.stderr) == (0, True), result.stderr

@@ -88,7 +88,7 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
     """Print log entries, snapshot data or state records.
 
     PATH is a data directory, a log directory, or a single file in them. Each entry is printed with its index, term,
-    type, request ID and data. Compacted entries are included as long as their files exist.
+    type, request id and data. Compacted entries are included as long as their files exist.
 
     Corrupt data is reported and skipped. Exits with 1 if data is corrupt or a range has no entries.
     """

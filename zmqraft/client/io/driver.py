@@ -33,7 +33,7 @@ from zmqraft.protocol.contexts import ClientContext, start_context
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: Maximum number of messages read from one socket per iteration, so that the other sockets do not starve.
 _ITERATION_MESSAGES_MAX = 500
@@ -317,7 +317,7 @@ class Driver(ABC):
         """
         if isinstance(cause, zmq.ContextTerminated):
             return ClosedError("the client's ZeroMQ context was terminated")
-        _log.error("the client failed", exc_info=cause)
+        logger.error("the client failed", exc_info=cause)
         error = ClosedError(f"the client failed: {cause!r}")
         error.__cause__ = cause
         return error
@@ -365,7 +365,7 @@ class Driver(ABC):
         """Return a new DEALER connection, or a SUB connection if there is a topic. Return None without a usable URL."""
         if url is None:
             return None
-        _log.debug("connecting to %s", url)
+        logger.debug("connecting to %s", url)
         options: dict[int, int | bytes] = {zmq.MAXMSGSIZE: self._options.frame_size_max}
         if topic is None:
             options[zmq.RCVHWM] = _RECEIVE_QUEUE_MIN + 2 * self._options.in_flight_max
@@ -378,7 +378,7 @@ class Driver(ABC):
             return ZmqSocketBase(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
         except ConfigurationError as error:
             # The session treats this like an unresponsive peer.
-            _log.warning("cannot connect to %r: %s", url, error)
+            logger.warning("cannot connect to %r: %s", url, error)
             return None
 
     def _advance(self, now: float) -> None:
@@ -418,7 +418,7 @@ class Driver(ABC):
                 advice = "; close some clients, or raise the limit of file descriptors (ulimit -n)"
                 if not isinstance(self._context, ClientContext):
                     advice += f" or zmq.MAX_SOCKETS of the context ({self._context.get(zmq.MAX_SOCKETS)!r})"
-                _log.warning("%s", connection.explain(Failure.NO_SOCKET, advice))
+                logger.warning("%s", connection.explain(Failure.NO_SOCKET, advice))
 
     def _advance_dealer(self, dealer: ZmqSocketBase, now: float) -> None:
         session = self._session
@@ -457,7 +457,7 @@ class Driver(ABC):
         looks_permanent = failure.is_key_error or looks_misconfigured
         if looks_permanent and (dealer.url, failure) not in self._reported:
             self._reported.add((dealer.url, failure))
-            _log.warning("%s", problem)
+            logger.warning("%s", problem)
         return problem
 
     def _send_poll(self) -> None:

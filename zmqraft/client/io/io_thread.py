@@ -42,7 +42,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, attach_request_id
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
@@ -315,7 +315,7 @@ class IoThread(Driver):
                 # The wait has a limit, because the thread may need the lock of a future that interrupted code holds.
                 self._thread.join(HANDLER_WAIT_S)
             if self._thread.is_alive() and not sys.is_finalizing():
-                _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
+                logger.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
             LOG_QUEUE.flush()
 
     def _wake(self) -> bool:

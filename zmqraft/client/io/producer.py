@@ -35,7 +35,7 @@ from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError, ProducerError, RequestTimeoutError
 from zmqraft.protocol.frames import encode_request_id
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: A full pipeline has at least this many batches, so that the producer and the leader work in parallel.
 _DEPTH_MIN: Final = 4
@@ -208,7 +208,7 @@ class Pipeline:
         if os.getpid() != self._process_id or self.has_outcome:
             return
         if count := self.pending_count:
-            _log.warning("the process exits with %d update(s) pending, which may be lost; close the producer", count)
+            logger.warning("the process exits with %d update(s) pending, which may be lost; close the producer", count)
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ class Pipeline:
             cause = first_error or reason
             self.failure = ProducerError(str(cause), unconfirmed)
             self.failure.__cause__ = cause
-            _log.warning("%s", str(self.failure))
+            logger.warning("%s", str(self.failure))
         while self._batches:
             batch = self._batches.pop()
             self._session.cancel(batch.request)

@@ -26,7 +26,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.client.session.requests import LogInfo, LogInfoRequest
 from zmqraft.errors import ClosedError, CommandError, RequestTimeoutError, ResultForgottenError
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: The end of a ``with`` block gives up after this many seconds without a leader that accepts updates.
 _OUTAGE_TIMEOUT_S: Final = 10.0
@@ -215,12 +215,12 @@ class Submissions:
             return
         self._next_warning_at = now + _WARNING_INTERVAL_S
         self._warn_of_unreported()
-        _log.warning("a submitted update has failed, and nobody has retrieved its error: %r", error)
+        logger.warning("a submitted update has failed, and nobody has retrieved its error: %r", error)
 
     def _warn_of_unreported(self) -> None:
         if count := self._unreported_count:
             self._unreported_count -= count
-            _log.warning("%d more submitted update(s) have failed, and nobody has retrieved their errors", count)
+            logger.warning("%d more submitted update(s) have failed, and nobody has retrieved their errors", count)
 
     def end_block_in_thread(self, error: BaseException | None, has_leader: HasLeader) -> None:
         """Run `end_block` in a thread that may block."""
@@ -278,7 +278,7 @@ class Submissions:
                 return RuntimeError(f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s: {problem}")
             if now() >= warn_at:
                 warn_at = math.inf
-                _log.warning("the end of a `with` block is waiting for %d update(s) to be applied", len(numbers))
+                logger.warning("the end of a `with` block is waiting for %d update(s) to be applied", len(numbers))
             if not await self._wait_for(numbers[-1], signal, min(deadline, now() + SIGNAL_CHECK_INTERVAL_S)):
                 outage_s += SIGNAL_CHECK_INTERVAL_S
         return self._worst_error()
@@ -310,7 +310,7 @@ class Submissions:
             return
         self._is_closed = True
         if count := sum(not future.done() for future in self._pending.copy().values()):
-            _log.warning(
+            logger.warning(
                 "the %s stops with %d submitted update(s) pending, which may be lost; wait for their futures first",
                 self._owner_name,
                 count,

@@ -70,7 +70,7 @@ from zmqraft.errors import (
 from zmqraft.protocol.frames import encode_uint
 from zmqraft.protocol.schema import Protocols
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: The most updates in flight to a Node.js leader. A large burst deposes it, and the retransmission deposes the next.
 _NODE_IN_FLIGHT_MAX = 64
@@ -167,12 +167,12 @@ class _Outage:
         self._counted_at = now
         if self._waited_s >= _OUTAGE_S and not self._is_reported:
             self._is_reported = True
-            _log.warning("the cluster has been unavailable for %.0f s; retrying: %s", self._waited_s, problem)
+            logger.warning("the cluster has been unavailable for %.0f s; retrying: %s", self._waited_s, problem)
 
     def end(self) -> None:
         """Log the recovery, at the level of the outage, so that whoever has seen that also sees its end."""
         if self._is_reported:
-            _log.warning("the cluster is available again")
+            logger.warning("the cluster is available again")
 
 
 class ClientSession:
@@ -644,7 +644,7 @@ class ClientSession:
             return  # It already waits behind an earlier update.
         if not self._is_waiting_for_space:
             self._blocked_update = request
-            _log.warning("the producer waits for disk space: %s", error)
+            logger.warning("the producer waits for disk space: %s", error)
         self._disk_problem = str(error)
         self._rewind(self._order.sent[request])
         self._order.halve_window()
@@ -1067,7 +1067,7 @@ class ClientSession:
         self.problem = "a peer belongs to another cluster; if that has replaced the old one, restart this process"
         if info.peers not in self._reported_clusters and len(self._reported_clusters) < _REPORTED_MAX:
             self._reported_clusters.add(info.peers)
-            _log.warning(
+            logger.warning(
                 "ignoring a peer of another cluster (members: %s): expected cluster %s, got %s; check the client's "
                 "URLs, or restart the client if the cluster was recreated",
                 ", ".join(url for _, url in info.peers[:_POLLED_PEERS_MAX]),

@@ -36,7 +36,7 @@ from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, SnapshotChun
 from zmqraft.protocol.schema import Protocols
 from zmqraft.protocol.url import parse_url, split_key
 
-_log = get_logger("zmqraft.client")
+logger = get_logger("zmqraft.client")
 
 #: Timeout of the request for the publisher's URL, as a multiple of the idle timeout. The request times out if there is
 #: no leader, or if the state machine does not publish. The subscriber then repeats the request after one idle timeout.
@@ -580,7 +580,7 @@ class _LengthCheck:
     def set_result(self, result: LogInfo, /) -> None:
         if result.last_index < self._position:
             self.is_reported = True
-            _log.warning(
+            logger.warning(
                 "the cluster's log ends at entry %d, but this subscriber starts after entry %d and will miss entries; "
                 "if the cluster was restored or recreated, subscribe with last_index=0",
                 result.last_index,

@@ -30,7 +30,7 @@ _GAUGES: Final = (
     ("last_index", "Index of the last log entry.", "lastIndex"),
     ("contact_age_seconds", "Time since the last contact with a quorum (leader) or the leader.", "contactSeconds"),
     ("updates_pending", "Number of updates awaiting a response from this leader.", "updatesPending"),
-    ("request_ids", "Number of request IDs retained for deduplication.", "requestIds"),
+    ("request_ids", "Number of request ids retained for deduplication.", "requestIds"),
     ("log_bytes", "Total size of the log entries that are still readable.", "logSize"),
     ("compaction_failing", "Whether log compaction keeps failing, or can never run.", "compactionFailing"),
     ("disk_free_bytes", "Free space on the disk that holds the log.", "diskFree"),

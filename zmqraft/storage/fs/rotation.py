@@ -18,7 +18,7 @@ from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import FileSystem
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Suffix of a replacement file while it is being written.
 TEMPORARY_SUFFIX: Final = ".tmp"
@@ -54,7 +54,7 @@ def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
     try:
         names = [str(directory / entry) for entry in fs.listdir(str(directory)) if pattern.fullmatch(entry)]
     except OSError as error:
-        _log.warning("cannot look for old versions of %s: %s", path, describe(error))
+        logger.warning("cannot look for old versions of %s: %s", path, describe(error))
         return []
     # The names are sorted, so the oldest versions come first.
     surplus_count = max(len(names) - kept_max, 0)
@@ -67,7 +67,7 @@ def try_remove(fs: FileSystem, names: list[str]) -> bool:
         for name in names:
             remove_tree(fs, name)
     except OSError as error:
-        _log.warning("cannot remove old files: %s", describe(error))
+        logger.warning("cannot remove old files: %s", describe(error))
         return False
     return True
 
@@ -87,7 +87,7 @@ def replace_file(fs: FileSystem, source: str, path: str, *, kept_max: int = ROTA
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
-            _log.warning("%s: cannot keep the old file: %s", path, describe(error))
+            logger.warning("%s: cannot keep the old file: %s", path, describe(error))
     fs.rename(source, path)
     fs.sync_directory(str(PurePath(path).parent))
     try_remove(fs, rotated_paths(fs, path, kept_max))

@@ -30,7 +30,7 @@ from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file, rotated_
 from zmqraft.storage.snapshot.context import SnapshotFormatError
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"
@@ -159,7 +159,7 @@ class LogSnapshots:
 
     def _discard(self, path: str, reason: str) -> None:
         """Remove an unused file. Errors are ignored, because the next snapshot overwrites it."""
-        _log.warning("removing the snapshot %s: %s", path, reason)
+        logger.warning("removing the snapshot %s: %s", path, reason)
         with contextlib.suppress(OSError):
             self._fs.unlink(path)
 

@@ -38,7 +38,7 @@ from zmqraft.storage.log.stored_snapshots import StoredSnapshots, StoreGuard
 from zmqraft.storage.log.tail_cache import TAIL_CACHE_SIZE_MAX, TailCache
 from zmqraft.storage.request_index import RequestIndex
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: The name of the marker file, which is beside the snapshot file.
 _MARKER: Final = "log-store-has-entries"
@@ -357,7 +357,7 @@ class StoreLog(IndexedLog):
         """Replace all entries with a snapshot."""
         if self._stored:
             message = "replacing %s, which ends with entry %d, with the snapshot of entry %d (term %d)"
-            _log.warning(message, self._name, self._stored[-1], snapshot.index, snapshot.term)
+            logger.warning(message, self._name, self._stored[-1], snapshot.index, snapshot.term)
         self._delete_after(0)  # Deletes all entries.
         self._start_indexes(snapshot, snapshot.index)
 

@@ -32,7 +32,7 @@ from zmqraft.storage.checksums import crc32c
 from zmqraft.storage.fs.failure import FailStop, describe
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 _CURRENT: Final = "current"
 _NEXT: Final = "next"
@@ -218,7 +218,7 @@ class StoredSnapshots:
             for position in range(len(manifest.checksums)):
                 self._read_part(manifest, position)
         except StorageError as error:
-            _log.warning("ignoring the waiting snapshot of entry %d: %s", manifest.index, error)
+            logger.warning("ignoring the waiting snapshot of entry %d: %s", manifest.index, error)
             return None
         return _StoredSnapshot(manifest, self._read_part)
 

@@ -48,7 +48,7 @@ from zmqraft.storage.log.checksum_segment import (
 )
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: `_restore_lost_bit` searches only lost parts of at most this many bytes. Each candidate matches by chance with
 #: probability 2**-30, so the number of candidates must be small.
@@ -88,7 +88,7 @@ class Findings:
         """Report a repair, described like "removing ...", and its location."""
         location = {"file": path, "offset": offset, "index": index}
         extra = {key: value for key, value in location.items() if value is not None}
-        _log.warning("%s: %s", path, repair, extra=extra)
+        logger.warning("%s: %s", path, repair, extra=extra)
 
     def on_corruption(self, error: CorruptionError) -> None:
         """Report corruption that prevents the log from opening."""
@@ -98,7 +98,7 @@ class Findings:
         """Report a corrupt entry below the snapshot."""
         detail = corruption_detail(error)
         message = "%s: %s; ignored, because the entry is below the snapshot"
-        _log.warning(message, error.path, detail, extra={"index": error.index})
+        logger.warning(message, error.path, detail, extra={"index": error.index})
 
     def file_context(self, path: str) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that attributes errors to the file at ``path``."""

@@ -22,7 +22,7 @@ from zmqraft.storage.log.checksum_segment import MARK_NONE, is_data_flipped, mat
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Maximum number of consecutive entries per repair.
 _RUN_MAX: Final = 1024
@@ -166,7 +166,7 @@ def restore_or_drop_entries(path: str, committed: EntryBatch, *, fs: FileSystem 
 def drop_uncommitted(path: str, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> None:
     """Truncate a log before the corrupt entry ``index`` in the file ``path``, which provably was never committed."""
     message = "%s: the corrupt entry %d was never committed; removing it and the entries after it"
-    _log.warning(message, path, index, extra={"file": path, "index": index})
+    logger.warning(message, path, index, extra={"file": path, "index": index})
     truncate_before(path, index, fs=fs)
 
 

@@ -24,7 +24,7 @@ from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
 from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, TornRecord, encode_record, read_records
 
-_log = get_logger(__name__)
+logger = get_logger(__name__)
 
 #: Size in bytes at which a state file is rotated. The new file starts with all current values.
 STATE_FILE_SIZE_MAX: Final = 512 * 1024
@@ -145,7 +145,7 @@ class FilePersistence(FailStop):
             if isinstance(item, TornRecord):
                 message = f"ignoring the bytes from offset {item.offset} to {self._size}, which are a torn record"
                 extra = {"file": self.path, "offset": item.offset}
-                _log.warning("%s: %s (%s)", self.path, message, item.reason, extra=extra)
+                logger.warning("%s: %s (%s)", self.path, message, item.reason, extra=extra)
                 self._torn = True
             else:
                 self._check_identity(item.content)
