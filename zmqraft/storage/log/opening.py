@@ -414,7 +414,7 @@ def _match_snapshot(
     if last_index < snapshot.index or _conflicts(contents, snapshot):
         return discard_log(directory, contents, snapshot, findings)
     term = contents.terms.term_at(snapshot.index + 1)
-    if last_index > snapshot.index and term is not None and term < snapshot.term:
+    if term is not None and term < snapshot.term:
         message = f"entry {snapshot.index + 1} has term {term}, below term {snapshot.term} of the snapshot before it"
         raise corruption_error(path, message, index=snapshot.index + 1)
     return contents
