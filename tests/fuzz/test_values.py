@@ -164,6 +164,7 @@ def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
         pytest.param(b"\xa7\xff\xff\xff\x7f", id="huge count"),
     ],
 )
+@pytest.mark.quick
 def test_refuses_hostile_value(codec: Codec, data: bytes) -> None:
     with pytest.raises(DecodeError):
         codec.decode(data)
@@ -171,6 +172,7 @@ def test_refuses_hostile_value(codec: Codec, data: bytes) -> None:
 
 @each_codec
 @pytest.mark.parametrize("build", [set, dict.fromkeys], ids=["set", "dict"])
+@pytest.mark.quick
 def test_refuses_nested_collisions_in_unhashed_attribute(codec: Codec, build: Callable[[Any], Any]) -> None:
     def keys(inner: list[int]) -> bytes:
         states = [((), None, {"_inner": build(inner), "_number": number}) for number in range(2)]
@@ -183,6 +185,7 @@ def test_refuses_nested_collisions_in_unhashed_attribute(codec: Codec, build: Ca
 
 @each_codec
 @pytest.mark.parametrize("value", [2**1023, -(2**1023) - 1, Decimal("1e1001"), Decimal("1." + "1" * 999)], ids=range(4))
+@pytest.mark.quick
 def test_refuses_to_encode_huge_number(codec: Codec, value: object) -> None:
     with pytest.raises(ValueError, match=r"more than 1024 bits|exceeds 1000"):
         codec.encode(value)
@@ -212,6 +215,7 @@ def test_encoder_and_decoder_have_same_limits(codec: Codec, tag: int, limit: int
 
 
 @pytest.mark.parametrize("codec", OTHER_CODECS, ids=BUILDS)
+@pytest.mark.quick
 def test_unknown_fields_count_toward_limits(codec: Codec) -> None:
     box = codec.decode(instance("Box\ncontent\nother", 1, [0] * 1000))
     padding = [b""] * (layout.ITEMS_MAX - 1000)
@@ -265,6 +269,7 @@ def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int],
 
 
 @each_codec
+@pytest.mark.quick
 def test_refuses_equal_hashes_of_keys_that_are_slow_to_compare(codec: Codec) -> None:
     sets = [frozenset({0, n * MODULUS}) for n in (1, 2)]
     tuples = [(*[Decimal(1) if n % 2 else 1.0] * 100, n * MODULUS) for n in range(20)]
@@ -294,6 +299,7 @@ def one_probe_sequence(size: int) -> list[int]:
 
 
 @each_codec
+@pytest.mark.quick
 def test_refuses_distinct_hashes_with_one_probe_sequence(codec: Codec) -> None:
     keys = one_probe_sequence(2**12)
     with pytest.raises(DecodeError, match="collide"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -11,8 +12,9 @@ from simulator.cluster import SimulatedCluster
 from simulator.peer import SimulatedPeer
 from simulator.repair import SimulatedRepair
 from support.logs import request_id_at
-from zmqraft.constants import REQUEST_UPDATE
+from zmqraft.constants import REQUEST_ENTRIES, REQUEST_UPDATE
 from zmqraft.errors import CorruptionError
+from zmqraft.protocol import Protocols
 from zmqraft.server.engine.peers import copies
 
 
@@ -233,3 +235,23 @@ def test_other_committed_entry_proves_that_entry_was_never_committed(scenario: S
     scenario.update(5)
     scenario.cluster.start(leader.id)
     scenario.wait_for_equal_logs()
+
+
+def test_stops_the_leaders_stream_after_one_part(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.server.engine.clients.entry_streams.REQUEST_ENTRIES_COUNT_MAX", 1)
+    leader, others = scenario.write_alone(3)
+    index = leader.log.last_index
+    for damaged in (index - 2, index - 1):
+        path, _, end = leader.log.locate(damaged)
+        leader.disk.flip(path, end - 1, 0)
+    scenario.corrupt(leader.id, index)
+    scenario.cluster.start(*others)
+    scenario.update(5)
+    with patch.object(scenario.cluster.network, "send", wraps=scenario.cluster.network.send) as send:
+        scenario.cluster.start(leader.id)
+        scenario.wait_for_equal_logs()
+    messages = [call.args[2] for call in send.call_args_list]
+    request, stop = [frames for frames in messages if frames[1] == REQUEST_ENTRIES]
+    assert stop[0] == request[0]
+    _, _, _, count, *_ = Protocols.REQUEST_ENTRIES.decode_request(stop[1:])
+    assert count == 0

@@ -94,12 +94,14 @@ def test_from_env_with_asyncio_and_cli(tmp_path: Path, monkeypatch: pytest.Monke
         ({"CONFIG": "cluster.yaml"}, "both ZMQRAFT_CONFIG and ZMQRAFT_PEERS are set"),
     ],
 )
+@pytest.mark.quick
 def test_rejects_invalid_environment(monkeypatch: pytest.MonkeyPatch, changes: dict[str, str], message: str) -> None:
     set_variables(monkeypatch, **{"ID": "a", "PEERS": "a=host:1", "DATA_DIR": "data", "SECRET": "s"} | changes)
     with pytest.raises(ConfigurationError, match=message):
         Peer.from_env([])
 
 
+@pytest.mark.quick
 def test_file_sets_timeouts_and_limits(tmp_path: Path) -> None:
     limits = {"commandTimeout": 1500, "historySize": 4096, "sessionCount": 7}
     config = write_config(tmp_path, [["a", free_url()]], electionTimeoutMax=450, objectLimits=limits)

@@ -160,6 +160,7 @@ def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]
     assert ({*threading.enumerate()} - threads, open_files() - files) == (set(), set())
 
 
+@pytest.mark.quick("Peer", "Observer")
 def test_use_and_close_before_start(subject: Subject) -> None:
     peer = subject.create(has_quorum=False)
     subject.check_calls_raise("not started")
@@ -191,6 +192,7 @@ def test_second_start(subject: Subject) -> None:
     subject.check_calls_raise("closed")
 
 
+@pytest.mark.quick("Peer", "ZmqRaft", "Observer")
 def test_close_fails_pending_calls(subject: Subject) -> None:
     """It is called in another thread, which has its own event loop."""
     peer = subject.create(has_quorum=False, wait=False)
@@ -316,6 +318,7 @@ def test_close_interrupts_running_command(subject: Subject) -> None:
 
 
 @pytest.mark.parametrize("subject", ["Peer"], indirect=True)
+@pytest.mark.quick("Peer")
 def test_close_releases_waiting_snapshot(subject: Subject) -> None:
     (peer := subject.create()).start()
     peer._node.peer.compact(timeout=WAIT_TIMEOUT_S)
@@ -372,6 +375,7 @@ def test_failure_event(subject: Subject, fails: bool) -> None:
 
 
 @members
+@pytest.mark.quick("Peer")
 def test_failure_fails_pending_calls(subject: Subject) -> None:
     peer = subject.create(has_quorum=False, wait=False)
     subject.run(peer.start)

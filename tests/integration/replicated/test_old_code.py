@@ -59,10 +59,12 @@ def counter_class(source: str) -> Any:
     ("old", "new"),
     [("+=", "-="), ("STEP = 1", "STEP = 2"), ("factor=2", "factor=3"), ('"c"', '"d"'), ("int = 0", "int = 1")],
 )
+@pytest.mark.quick
 def test_digest_covers_what_commands_use(old: str, new: str) -> None:
     assert code_digest(counter_class(APP)) != code_digest(counter_class(APP.replace(old, new)))
 
 
+@pytest.mark.quick
 def test_digest_ignores_layout_and_variables() -> None:
     assert code_digest(counter_class(APP)) == code_digest(counter_class("\n" + APP.replace("os.getpid()", "1  # one")))
 
@@ -81,6 +83,7 @@ def test_redefined_class_is_refused(tmp_path: Path) -> None:
         assert peer.apply(counter.add) == 200
 
 
+@pytest.mark.quick
 def test_killed_owner_is_not_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "owner.json").write_text('{"pid": 1, "created": 0, "code": {}}')
     Candidate("a", tmp_path, catalog_of(counter_class(APP)())).check_owner()

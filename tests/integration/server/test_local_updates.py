@@ -179,6 +179,7 @@ def test_timeout_and_cancellation(tmp_path: Path) -> None:
         waiting.result(WAIT_TIMEOUT_S)
 
 
+@pytest.mark.quick
 def test_wrong_result_count_stops_peer(tmp_path: Path) -> None:
     class Wrong(StateMachineBase):
         def apply_entries(self, entries: EntryBatch, term: int) -> list[int]:
@@ -191,6 +192,7 @@ def test_wrong_result_count_stops_peer(tmp_path: Path) -> None:
         assert "5 results for 1 entries" in str(peer.error)
 
 
+@pytest.mark.quick
 def test_pending_result_outlives_cache() -> None:
     with LocalCluster(Sum, 1) as cluster:
         peer = cluster.leader()

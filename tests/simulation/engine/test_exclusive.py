@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pytest
 
 from support.exclusive import Appender
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
-from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_QUERY, UNSUPPORTED, UPDATES
+from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_CALL, OBJECT_QUERY, UNSUPPORTED, UPDATES
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY
+from zmqraft.server.host.interface import QueueOptions
 
 _Result = TypeVar("_Result")
 
@@ -189,6 +191,27 @@ def test_read_waits_for_a_quorum() -> None:
     in_peer(leader, lambda: leader.running.begin_read(reads.append))
     cluster.run(2.0)
     assert reads[2:] == [None]
+
+
+@pytest.mark.parametrize(
+    ("message_type", "frames", "is_queued"),
+    [
+        (OBJECT_QUERY, [b"query", b"body"], True),
+        (OBJECT_QUERY, [b"query"], False),
+        (OBJECT_QUERY, [b"other", b"body"], False),
+        (OBJECT_CALL, [b"call", b"body"], True),
+        (OBJECT_CALL, [b"call"], False),
+    ],
+)
+def test_machine_gets_the_requests_that_fit_no_queue(message_type: bytes, frames: list[bytes], is_queued: bool) -> None:
+    cluster, (leader,) = exclusive(1)
+    options = QueueOptions(10, 1000, 1000, b"query", b"refresh")
+    in_peer(leader, lambda: leader.host.open_queues(leader.term, options))
+    with patch.object(machine(leader), "on_request") as on_request:
+        cluster.request(leader.id, b"id", [message_type, SECRET, *frames])
+        cluster.run(0.1)
+    assert on_request.called != is_queued
+    assert not leader.running.dropped
 
 
 @pytest.mark.parametrize("frames", [[], [b"a"] * 3])
