@@ -127,6 +127,7 @@ class TestReading:
 
         run(scenario())
 
+    @pytest.mark.quick
     def test_rejects_concurrent_readers(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
@@ -151,6 +152,7 @@ class TestClosing:
 
         run(scenario())
 
+    @pytest.mark.quick
     def test_client_outliving_loop_warns(self, scripted: FakePeers) -> None:
         async def make() -> ZmqRaftClient:
             client = ZmqRaftClient(scripted.urls, secret=SECRET)
@@ -165,6 +167,7 @@ class TestClosing:
         with pytest.raises(RuntimeError):
             ZmqRaftClient(scripted.urls, secret=SECRET)
 
+    @pytest.mark.quick
     def test_internal_error_fails_all_requests(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET) as client:
@@ -181,6 +184,7 @@ class TestClosing:
 
 
 class TestInFlightLimit:
+    @pytest.mark.quick
     def test_admits_updates_in_order(self) -> None:
         async def scenario() -> None:
             limit = InFlightLimit(loop_driver(), 2, 100)
@@ -225,6 +229,7 @@ class TestInFlightLimit:
         run(scenario())
         assert compare.call_count == 0
 
+    @pytest.mark.quick
     def test_cancellation_after_admission_releases_capacity(self) -> None:
         async def scenario() -> None:
             limit = InFlightLimit(loop_driver(), 1, 100)

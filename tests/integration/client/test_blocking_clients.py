@@ -39,6 +39,7 @@ def dead_url() -> str:
 
 
 class TestFutures:
+    @pytest.mark.quick
     def test_cancel(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
         client.request_update(None, b"first")
         scripted["1"].script[b"="] = lambda arguments: []
@@ -53,6 +54,7 @@ class TestFutures:
         assert client.request_update(None, b"next") == 2
         assert client._session.request_count == 0
 
+    @pytest.mark.quick
     def test_callbacks_may_submit_but_not_block(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
         outcomes: list[object] = []
         done = threading.Event()
@@ -115,6 +117,7 @@ class TestFutures:
         client.close()
         assert not wait(futures, LONG_S).not_done
 
+    @pytest.mark.quick
     def test_ignores_outcome_after_cancellation(self) -> None:
         futures = [RequestFuture() for _ in range(2)]
         for future in futures:
@@ -159,6 +162,7 @@ class TestClosing:
 
 
 class TestOptions:
+    @pytest.mark.quick
     @pytest.mark.parametrize(
         "urls",
         [[], {}, "", "http://h:1", ["h:0"], [("1", "h:99999")], "tcp://*:8047", [{"id": "1", "url": "h"}], [b"h"]],
@@ -175,6 +179,7 @@ class TestOptions:
             with ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
                 assert client.request_config().is_leader
 
+    @pytest.mark.quick
     @pytest.mark.parametrize(
         ("name", "values"),
         [
@@ -192,6 +197,7 @@ class TestOptions:
             with pytest.raises(ConfigurationError, match=name):
                 ClientOptions(**{name: value})
 
+    @pytest.mark.quick
     def test_rejects_invalid_arguments(self, client: ZmqRaftClient) -> None:
         with pytest.raises(ConfigurationError, match="timeout"):
             client.submit_update(b"data", timeout=0)
@@ -293,6 +299,7 @@ class TestSocketBase:
         result = run_program("disconnecting_server", cwd=tmp_path)
         assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
 
+    @pytest.mark.quick
     def test_send_fails_without_connection(self) -> None:
         with ZmqSocketBase(zmq.DEALER, zmq.Context.instance(), dead_url()) as one:
             one.advance(0.0)

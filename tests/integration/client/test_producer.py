@@ -184,6 +184,7 @@ def test_pending_bytes_are_bounded() -> None:
         producer.close()
 
 
+@pytest.mark.quick
 def test_failed_producer_frees_its_updates_without_a_garbage_collection() -> None:
     data = bytes(1000)
     reference_count = sys.getrefcount(data)
@@ -246,6 +247,7 @@ def test_waiting_tasks_keep_their_order_and_cancelled_ones_take_nothing(scripted
     assert asyncio.run(scenario()) == logged(scripted)
 
 
+@pytest.mark.quick
 def test_other_event_loop_is_refused_but_can_close(scripted: FakePeers) -> None:
     async def create() -> zmqraft.asyncio.ZmqRaftProducer:
         producer = zmqraft.asyncio.ZmqRaftProducer(scripted.urls, secret=SECRET)
@@ -328,6 +330,7 @@ def test_exception_limits_the_wait(run_block: Any, warnings: Warnings, error: Ba
     assert "3 update(s)" in warning
 
 
+@pytest.mark.quick("asyncio-CancelledError()")
 @pytest.mark.usefixtures("endless_exit")
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), asyncio.CancelledError()], ids=repr)
 def test_interrupt_does_not_wait(run_block: Any, warnings: Warnings, error: BaseException) -> None:
@@ -409,6 +412,7 @@ def test_close_that_gives_up_lists_only_ids_that_may_be_in_use(clients: Clients,
     clients.run(scenario())
 
 
+@pytest.mark.quick("asyncio")
 def test_dropped_producer_keeps_sending_and_then_ends(clients: Clients, scripted: FakePeers) -> None:
     async def scenario() -> None:
         await clients.ZmqRaftProducer(scripted.urls, secret=SECRET).send(b"0")

@@ -80,6 +80,7 @@ class TestFailover:
         scripted["1"].script[b"="] = respond
         with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=50)
 
+    @pytest.mark.quick("blocking")
     def test_refusal_by_next_leader_says_that_update_may_be_committed(
         self, clients: Clients, scripted: FakePeers
     ) -> None:
@@ -99,6 +100,7 @@ class TestFailover:
         scripted["2"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, None, "full")]
         with_client(clients, scripted, scenario)
 
+    @pytest.mark.quick("blocking-RequestTimeoutError", "asyncio-ClosedError")
     @pytest.mark.parametrize("error_type", [AccessDeniedError, RequestTimeoutError, ClosedError])
     def test_every_error_has_the_callers_id(self, clients: Clients, scripted: FakePeers, error_type: Any) -> None:
         request_id = new_request_id()
@@ -296,6 +298,7 @@ class TestLimits:
             peer.silent = True
         with_client(clients, scripted, scenario, timeout=SHORT_S)
 
+    @pytest.mark.quick("asyncio")
     def test_update_waits_for_capacity(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             futures = [await client.submit_update(data) for data in numbers(10)]
@@ -326,6 +329,7 @@ class TestLimits:
         scripted["1"].silent = True
         with_client(clients, scripted, scenario)
 
+    @pytest.mark.quick("asyncio")
     def test_close_wakes_capacity_waiters(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             first = await client.submit_update(b"first")
@@ -399,6 +403,7 @@ class TestProducer:
 
         with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=25)
 
+    @pytest.mark.quick("blocking")
     def test_waits_time_out_but_updates_continue(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(producer: Any) -> None:
             for data in numbers(8):
@@ -414,6 +419,7 @@ class TestProducer:
         scripted["1"].silent = True
         with_client(clients, scripted, scenario, "ZmqRaftProducer", in_flight_max=8)
 
+    @pytest.mark.quick("asyncio")
     def test_close_wakes_waiting_sender(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:
             producer = clients.ZmqRaftProducer(scripted.urls, secret=SECRET, rpc_timeout=LONG_S, in_flight_max=10)
@@ -428,6 +434,27 @@ class TestProducer:
         scripted["1"].script[b"="] = lambda _: []
         clients.run(scenario())
 
+    @pytest.mark.quick
+    def test_waiting_and_later_calls_raise_the_failure(self, scripted: FakePeers) -> None:
+        clients = Clients("asyncio")
+
+        async def scenario() -> None:
+            options = {"rpc_timeout": LONG_S, "election_grace_delay": SHORT_S, "in_flight_max": 1}
+            producer = clients.ZmqRaftProducer(scripted.urls, secret=SECRET, **options)
+            await producer.send(b"refused")
+            waiting = asyncio.gather(producer.send(b"waiting"), producer.flush(), return_exceptions=True)
+            await asyncio.sleep(SHORT_S)
+            scripted.leader = "1"
+            errors = await waiting
+            errors += await asyncio.gather(producer.send(b"later"), producer.close(), return_exceptions=True)
+            assert [type(error) for error in errors] == [ProducerError] * 4
+            assert all(isinstance(error.__cause__, RequestExpiredError) for error in errors)
+
+        scripted.leader = None
+        scripted["1"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, ABSENT)]
+        clients.run(scenario())
+
+    @pytest.mark.quick("asyncio")
     def test_invalid_update_is_not_taken(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(producer: Any) -> None:
             await producer.send(b"before")
@@ -596,6 +623,7 @@ class TestEntries:
 
 
 class TestSubscribers:
+    @pytest.mark.quick("asyncio")
     def test_fetches_missing_entries(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
             assert [await subscriber.get(LONG_S) for _ in range(10)] == scripted.log
@@ -662,6 +690,7 @@ class TestSubscribers:
 
         clients.run(scenario())
 
+    @pytest.mark.quick("blocking-ZmqRaftPeerSub")
     @pytest.mark.parametrize("kind", ["ZmqRaftSubscriber", "ZmqRaftPeerSub"])
     def test_close_ends_iteration(self, clients: Clients, scripted: FakePeers, kind: str) -> None:
         async def scenario() -> None:

@@ -143,6 +143,7 @@ def test_unretrieved_error_is_raised_or_logged(
     assert len(warnings()) == (raised is SystemExit)
 
 
+@pytest.mark.quick("False")
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_lost_update_comes_before_command_error(is_dropped: bool) -> None:
     tracker = submissions.Submissions("client")
@@ -223,6 +224,7 @@ def test_wait_under_a_leader_has_no_limit_and_is_logged(
     assert caplog.text.count("is waiting for 1 update(s)") == 1
 
 
+@pytest.mark.quick("interruption3-KeyboardInterrupt-0", "None-RequestTimeoutError-10")
 @pytest.mark.parametrize(
     ("interruption", "raised", "seconds"),
     [
@@ -480,6 +482,7 @@ def test_exit_waits_while_updates_finish_but_only_briefly_for_later_ones() -> No
     tracker.close()
 
 
+@pytest.mark.quick
 def test_only_one_dropped_error_is_kept() -> None:
     tracker = submissions.Submissions("client")
     references = []

@@ -89,6 +89,7 @@ def test_batches_survive_a_cancelled_read(scripted: FakePeers) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.quick("batches", "get", "send")
 @pytest.mark.parametrize("kind", ["get", "entries", "batches", "stream", "send"])
 def test_busy_task_lets_others_run_and_can_be_cancelled(
     scripted: FakePeers, monkeypatch: pytest.MonkeyPatch, kind: str

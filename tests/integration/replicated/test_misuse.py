@@ -9,6 +9,7 @@ from support.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, timeout
 from zmqraft import Client, ClosedError
 
 
+@pytest.mark.quick
 def test_call_in_a_command_or_after_close(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     HOOKS["refresh"] = lambda _: peer.refresh()

@@ -82,6 +82,21 @@ class TestEntries:
         assert reader.sink.result is None
         assert reader.sink.items == []
 
+    def test_new_leader_gets_no_acknowledgements_of_the_old_stream(self) -> None:
+        driver, reader, message = open_stream()
+        reader.entries(message, MORE, 1, 10)
+        reader.entries(message, MORE, 11, 20)
+        driver.update()
+        driver.not_leader(driver.read_one(b"="), "2")
+        driver.find_leader("2")
+        driver.committed(driver.read_one(b"="), 21)
+        reader.take()
+        assert driver.read() == []
+        reader.take()
+        reopened = driver.read_one(b"<")
+        assert reopened.id != message.id
+        assert arguments(reopened)[0] == 20
+
     def test_acknowledges_replies_when_consumed(self) -> None:
         driver, reader, message = open_stream()
         for n in range(5):

@@ -66,15 +66,21 @@ class Harness:
         self.tick()
 
     def put(self, item: EntriesItem, /) -> None:
+        assert not self.has_ended
         self.items.append(item)
         if not self.slow:
             self.take(item)
 
     def set_result(self, result: None, /) -> None:
+        assert not self.has_ended
         self.is_complete = True
 
     def set_exception(self, exception: BaseException, /) -> None:
         self.error = exception
+
+    @property
+    def has_ended(self) -> bool:
+        return self.is_complete or self.error is not None
 
     @property
     def indexes(self) -> list[int]:
@@ -86,6 +92,16 @@ class Harness:
     def tick(self) -> None:
         self.subscription.tick(self.driver.now)
         self.driver.flush()
+        if self.has_ended:
+            self._check_stays_ended()
+
+    def _check_stays_ended(self) -> None:
+        sent = list(self.driver.unread)
+        self.subscription.tick(self.driver.now + 10 * IDLE_TIMEOUT_S)
+        assert self.driver.flush() == sent
+        if not self.driver.session.closed:  # Otherwise, the driver has stopped.
+            assert self.subscription.url is None
+            assert self.subscription.next_time() is None
 
     def advance(self, seconds: float) -> None:
         """Advance the clock, firing the timers of the session and the subscription."""
@@ -156,6 +172,13 @@ def harness() -> Harness:
 
 
 class TestPublisher:
+    @pytest.mark.parametrize(("progress_s", "delay_s"), [(0.5, 0.5), (-0.5, 0)])
+    def test_partial_message_delays_idle_timeout(self, harness: Harness, progress_s: float, delay_s: float) -> None:
+        started_at = harness.driver.now
+        harness.advance(0.5)
+        harness.subscription.on_progress(started_at + progress_s)
+        assert harness.subscription.next_time() == started_at + IDLE_TIMEOUT_S + delay_s
+
     def test_requests_publisher_url_from_leader(self) -> None:
         harness = Harness()
         assert harness.subscription.url is None

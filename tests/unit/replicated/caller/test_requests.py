@@ -17,7 +17,7 @@ from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 from zmqraft.replicated.caller.call_queue import Call, CallKind
-from zmqraft.replicated.caller.session import CallSession, Routine, Routing
+from zmqraft.replicated.caller.session import CallSession, Routine, Routing, Task
 from zmqraft.replicated.messages import (
     POSTPONED,
     RETURNED,
@@ -554,3 +554,18 @@ def test_does_not_trust_peer_without_cluster_id(is_leader: bool) -> None:
     assert not caller.session.ready
     caller.session.receive_poll_reply([b"\x01", *encode(True, "1", peers, "new")], caller.now)
     assert caller.session.cluster_id == "old"
+
+
+@pytest.mark.parametrize("ending", ["cancel", "close"])
+def test_ended_routine_is_not_resumed(caller: Caller, ending: str) -> None:
+    def routine() -> Routine[None]:
+        yield caller.now + 1
+        pytest.fail("resumed")
+
+    task = Task(caller.session, routine(), is_urgent=False)
+    task.resume()
+    if ending == "cancel":
+        task.cancel()
+    else:
+        caller.session.close(ClosedError("closed"))
+    task.resume()

@@ -1,0 +1,89 @@
+"""What a backup records about its cluster, and what it keeps of a log that is compacted meanwhile."""
+
+from __future__ import annotations
+
+import io
+import warnings
+from unittest.mock import Mock
+
+import pytest
+
+from support.backups import scripted_leader
+from support.session_driver import entry_frames
+from zmqraft.backup.download import Head, download
+from zmqraft.backup.file import Backup
+from zmqraft.backup.restore import restored_data
+from zmqraft.constants import DISCARD_MARKER
+from zmqraft.errors import ZmqRaftError
+from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
+
+URL = "tcp://10.0.0.1:8047"
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "suspects", "needs_new_secret"),
+    [(None, [], True), ("id", [], False), ("id", ["plain"], True), ("id", ["keyed"], False)],
+)
+def test_records_the_secret_if_zmq_raft_may_have_run(
+    cluster_id: str | None, suspects: list[str], needs_new_secret: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmqraft.backup.download.hash_secret", bytes.upper)  # The real hash is slow by design.
+    config = Mock(cluster_id=cluster_id, peers=[("plain", URL), ("keyed", f"{URL}?key=abc")])
+    status = {"hasObjects": False, "zmqRaftMembers": suspects}
+    head = Head.of(Mock(client_options={"secret": b"secret"}), config, status)
+    assert head.secret_hash == (b"SECRET" if needs_new_secret else b"")
+    assert head.members == {"plain": URL, "keyed": URL}
+
+
+def entries(first: int, last: int) -> EntryBatch:
+    return EntryBatch.from_frames(first, entry_frames(first, last))
+
+
+def snapshot(index: int, data: bytes = b"state") -> list[SnapshotChunk]:
+    parts = {0: data[:2], 2: data[2:]}
+    return [SnapshotChunk(index=index, term=1, offset=at, size=len(data), data=part) for at, part in parts.items()]
+
+
+def downloaded(items: list[EntriesItem], **status: object) -> Backup:
+    """Back up a plain log that ends with entry 5."""
+    file = io.BytesIO()
+    indexes = [item.index for item in items if isinstance(item, SnapshotChunk) and item.offset == 0]
+    with scripted_leader([("a", URL)], 5, items, indexes, hasObjects=False, **status) as cluster:
+        download(cluster, file, warn=warnings.warn)
+    return Backup(file, "backup")
+
+
+@pytest.mark.parametrize(
+    ("items", "state", "indexes"),
+    [
+        pytest.param([entries(1, 2), entries(3, 9)], b"", [1, 2, 3, 4, 5], id="growing log"),
+        pytest.param([entries(1, 2), *snapshot(3), entries(4, 5)], b"state", [4, 5], id="compacted"),
+        pytest.param([snapshot(3)[0], entries(1, 5)], b"", [1, 2, 3, 4, 5], id="abandoned snapshot"),
+        pytest.param([*snapshot(2), snapshot(4)[0], entries(3, 5)], b"state", [3, 4, 5], id="abandoned second"),
+        pytest.param([snapshot(3)[0], *snapshot(5, b"newer")], b"newer", [], id="replaced snapshot"),
+    ],
+)
+def test_keeps_the_last_complete_snapshot(items: list[EntriesItem], state: bytes, indexes: list[int]) -> None:
+    backup = downloaded(items)
+    assert b"".join(backup.chunks()) == state
+    assert [entry.index for batch in backup.batches() for entry in batch] == indexes
+
+
+def test_reports_fewer_entries_than_promised() -> None:
+    kept = entries(4, 5)
+    discarded = [entries(1, 2), *snapshot(3, DISCARD_MARKER), kept]
+    assert downloaded(discarded, keepBytes=kept.size).snapshot.index == 3
+    with pytest.raises(ZmqRaftError, match="discarded the entries up to 3"):
+        downloaded(discarded, keepBytes=kept.size + 1)
+    with pytest.warns(UserWarning, match=f"only {kept.size} bytes"):
+        downloaded([*snapshot(3), kept], keepBytes=kept.size + 1)
+
+
+def test_restores_only_up_to_an_entry_that_it_has() -> None:
+    backup = downloaded([*snapshot(3), entries(4, 5)])
+    for before, last_index in ((None, 5), (5, 4), (4, 3)):
+        assert restored_data(backup, before)[1] == f"the entries up to {last_index}"
+    for before, problem in ((3, "too old"), (6, "too new")):
+        with pytest.raises(ZmqRaftError, match=problem):
+            restored_data(backup, before)
