@@ -23,7 +23,9 @@ def test_value_round_trip(configuration: ClusterConfiguration) -> None:
         7,
         "peers",
         [],
+        ["ab"],
         [["1"]],
+        [["1\0", "tcp://a:1"]],
         [["1", 2]],
         [["", "tcp://a:1"]],
         [["1", "tcp://a:1"], ["1", "tcp://b:2"]],
@@ -69,6 +71,9 @@ def test_committed_configuration_becomes_base() -> None:
     history.compact(6)
     assert history.truncate_after(6)
     assert history.current is JOINT
+    history.append([(8, TWO)])
+    history.compact(8)
+    assert history.base == (8, TWO)
 
 
 def test_rejects_non_increasing_index() -> None:

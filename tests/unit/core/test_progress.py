@@ -36,3 +36,20 @@ def test_rejecting_acknowledged_entries_is_data_loss() -> None:
     progress.record_sent(7, 20, 0, 0)
     assert not progress.maybe_decrease(1, 1)
     assert progress.next == 8
+
+
+def test_acknowledgment_does_not_resend_entries_in_flight() -> None:
+    progress = acknowledged(7)
+    progress.record_sent(7, 8, 0, 0)
+    progress.record_sent(8, 9, 0, 0)
+    assert progress.maybe_update(1)
+    assert (progress.match, progress.next) == (8, 10)
+
+
+def test_rejection_confirms_its_read_and_abandons_later_requests() -> None:
+    progress = Progress("tcp://2", 8, 0.0)
+    progress.record_sent(7, 8, 0, read=1)
+    progress.record_sent(8, 9, 0, read=2)
+    assert progress.maybe_decrease(None, 1)
+    assert not progress.pending
+    assert (progress.read_sent, progress.read_acknowledged) == (1, 1)

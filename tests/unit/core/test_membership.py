@@ -1,0 +1,174 @@
+"""Membership rules beyond the paper: non-members, admission, learners and removed peers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from support.bare_raft import (
+    Terms,
+    append,
+    make_follower,
+    make_leader,
+    make_raft,
+    members,
+    propose,
+    replicate,
+    sync,
+)
+from zmqraft.core.messages import (
+    AppendEntries,
+    AppendToLog,
+    RequestVote,
+    VoteReply,
+)
+from zmqraft.core.raft import Raft, Role
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        pytest.param(
+            lambda raft, sender, term, now: raft.step_append_entries(append(term, leader=sender), now), id="append"
+        ),
+        pytest.param(lambda raft, sender, term, now: raft.step_install_snapshot(sender, term, 5, now), id="snapshot"),
+        pytest.param(Raft.step_heartbeat, id="heartbeat"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("make", "sender", "term", "now", "accepted"),
+    [
+        pytest.param(make_follower, "3", 3, 0.0, True, id="member in lease"),
+        pytest.param(make_follower, "9", 3, 0.0, False, id="non-member in lease"),
+        pytest.param(make_follower, "9", 3, 1.0, True, id="non-member after lease"),
+        pytest.param(make_follower, "9", 2, 1.0, False, id="non-member in term of another leader"),
+        pytest.param(make_leader, "9", 3, 1.0, False, id="non-member to leader without quorum"),
+        pytest.param(make_follower, "1", 3, 1.0, False, id="own message"),
+    ],
+)
+def test_which_leaders_are_accepted(
+    step: Callable[..., object], make: Callable[[], Raft], sender: str, term: int, now: float, accepted: bool
+) -> None:
+    raft = make()
+    expected = (sender, term) if accepted else (raft.leader_id, raft.current_term)
+    for _ in range(2):  # The sender's own lease must not lock it out.
+        assert bool(step(raft, sender, term, now)) == accepted
+    assert (raft.leader_id, raft.current_term) == expected
+
+
+@pytest.mark.parametrize("message", [append(2, 1, 2, leader="9"), append(2, 0, 0, 2, leader="9")])
+@pytest.mark.parametrize(("commit", "leader_id"), [(0, "9"), (1, None)])
+def test_ignores_non_member_that_contradicts_committed_entry(
+    message: AppendEntries, commit: int, leader_id: str | None
+) -> None:
+    raft = make_raft(1, commit=commit)
+    raft.step_append_entries(message, 0.0)
+    assert raft.leader_id == leader_id
+
+
+def test_admitted_peer_votes_only_in_later_terms() -> None:
+    raft = make_raft(ids="1", is_admitted=False)
+    assert raft.role is Role.LEARNER
+    raft.admit(5, members("123"), 1.0)
+    raft.tick(1.0)
+    assert (raft.role, raft.configuration) == (Role.FOLLOWER, members("123"))
+    assert raft.step_request_vote(RequestVote("2", 5, 0, 0), 1.0) == VoteReply(5, False)
+    assert raft.step_request_vote(RequestVote("2", 6, 0, 0), 1.0) == VoteReply(6, True)
+
+
+@pytest.mark.parametrize("ids", ["1", "123"])
+def test_no_campaign_with_unknown_configuration(ids: str) -> None:
+    raft = make_raft(1, ids=ids, is_configuration_known=False)
+    raft.tick(1.0)
+    raft.step_request_vote(RequestVote("2", 1, 0, 0, is_pre_vote=True), 1.0)
+    assert raft.role is Role.FOLLOWER
+
+
+@pytest.mark.parametrize(("sender", "ids", "known"), [("2", "123", True), ("3", "123", False), ("2", "12", False)])
+def test_leader_confirms_configuration_after_snapshot(sender: str, ids: str, known: bool) -> None:
+    raft = make_follower()
+    raft.on_snapshot_installed(5, 2, None)
+    raft.confirm_configuration(sender, members(ids).urls)
+    assert raft.is_configuration_known == known
+
+
+def test_role_follows_configuration() -> None:
+    raft = make_raft(own_id="4", is_configuration_known=False)
+    raft.step_append_entries(replace(append(1, 0, 0, 1), configurations=[(1, members("124", old="123"))]), 0.0)
+    assert (raft.role, raft.removed, raft.is_configuration_known) == (Role.FOLLOWER, {"3"}, True)
+    raft.step_append_entries(append(2, 0, 0, 2), 0.0)
+    assert raft.role is Role.LEARNER
+    sync(raft)
+    raft.on_snapshot_installed(5, 2, (4, members("124")))
+    assert raft.role is Role.FOLLOWER
+
+
+@pytest.mark.parametrize(
+    ("commit", "now", "role"), [(0, 1.0, Role.CANDIDATE), (0, 0.2, Role.LEARNER), (1, 1.0, Role.LEARNER)]
+)
+def test_removed_peer_campaigns_after_timeout_until_removal_commits(commit: int, now: float, role: Role) -> None:
+    raft = make_raft()
+    raft.step_append_entries(replace(append(1, 0, 0, 1, commit=commit), configurations=[(1, members("23"))]), 0.0)
+    raft.step_request_vote(RequestVote("3", 1, 0, 0, is_pre_vote=True), now)
+    assert raft.role is role
+
+
+@pytest.mark.parametrize(("own_id", "leader_id"), [("1", None), ("4", "3")])
+def test_only_learner_without_leader_uses_hint(own_id: str, leader_id: str | None) -> None:
+    raft = make_raft(own_id=own_id)
+    raft.leader_hint = "3"
+    assert raft.known_leader_id == leader_id
+    raft.step_heartbeat("2", 1, 0.0)
+    assert raft.known_leader_id == "2"
+
+
+@pytest.mark.parametrize(("own_id", "first", "commit", "term"), [("4", 1, 2, 3), ("4", 2, 0, 1), ("1", 1, 0, 1)])
+def test_fetched_entries_must_extend_committed_log_of_learner(own_id: str, first: int, commit: int, term: int) -> None:
+    raft = make_raft(1, own_id=own_id)
+    raft.step_committed_entries(Terms(first, (2, 3)), [], 0.0)
+    assert (raft.commit_index, raft.current_term, raft.log.last_term) == (commit, term, term)
+
+
+def test_learner_fetches_old_entries_that_overlap_its_snapshot() -> None:
+    raft = make_follower(own_id="4")
+    raft.on_snapshot_installed(2, 1, None)
+    raft.step_committed_entries(Terms(1, (1, 1, 1)), [], 0.0)
+    assert raft.take_log_effects() == [AppendToLog(Terms(3, (1,)))]
+    assert (raft.current_term, raft.leader_id) == (2, "2")
+
+
+def test_replicates_to_removed_peer_until_it_learns_of_commit() -> None:
+    leader = make_leader()
+    removed = make_raft(own_id="3")
+    index = propose(leader, members("12"))
+    replicate(leader, removed, make_raft(own_id="2"))
+    assert set(leader.peer_urls) == {"2", "3"}
+    replicate(leader, removed)
+    assert removed.commit_index == index
+    assert set(leader.peer_urls) == {"2"}
+
+
+def test_gives_up_on_silent_removed_peer() -> None:
+    leader = make_leader(ids="12")
+    propose(leader, members("1"))
+    leader.tick(10 * leader.timing.election_max)
+    assert leader.is_leader
+    assert not leader.peer_urls
+
+
+def test_readded_peer_starts_without_match_index() -> None:
+    leader = make_leader()
+    replicate(leader, make_raft(own_id="3"))
+    propose(leader, members("12"))
+    propose(leader, members("123"))
+    assert leader.progress["3"].match == 0
+    assert not leader.departing_peers
+
+
+def test_new_configuration_leaves_time_for_responses() -> None:
+    leader = make_leader()
+    leader.step_heartbeat_reply("2", 1, 1.0)
+    leader.propose(Terms(2, (1,)), [(2, members("13", old="123"))], 1.0)
+    assert leader.quorum_until > 1.0
