@@ -80,3 +80,7 @@ def test_rejects_non_increasing_index() -> None:
     history = ConfigurationHistory(ONE, 0, [(5, JOINT)])
     with pytest.raises(ValueError, match="must be above 5"):
         history.append([(5, TWO)])
+
+
+def test_change_index_is_that_of_joint_configuration() -> None:
+    assert ConfigurationHistory(ONE, 0, [(5, JOINT), (8, TWO)]).change_index == 5

@@ -215,3 +215,46 @@ def test_stall_restarts_timeout_once(make: Callable[[], Raft]) -> None:
     raft.record_stall(2.0)
     raft.tick(2.0)
     assert raft.leader_id is None
+
+
+def test_stepping_down_keeps_vote_and_stops_replication() -> None:
+    raft = make_leader()
+    raft.step_down(1.0, "shutdown")
+    assert (raft.voted_for, raft.leader_change_reason) == ("1", "shutdown")
+    assert raft.message_to("2", 1.0) is None
+    assert raft.tick_at > 1.0
+
+
+def test_former_candidate_ignores_late_vote() -> None:
+    raft = make_candidate()
+    raft.step_heartbeat("2", 1, 0.0)
+    raft.step_vote_reply("3", VoteReply(1, True), 0.0)
+    assert raft.leader_id == "2"
+
+
+def test_ignores_own_vote_request() -> None:
+    assert make_raft().step_request_vote(RequestVote("1", 1, 0, 0), 0.0) is None
+
+
+def test_next_pre_vote_uses_highest_known_term() -> None:
+    raft = make_pre_candidate()
+    raft.step_vote_reply("2", VoteReply(7, False), 0.0)
+    raft.tick(1.0)
+    assert (raft.current_term, raft.in_pre_vote) == (7, True)
+
+
+def test_candidate_rejects_pre_vote_just_after_voting_for_itself() -> None:
+    assert not grants_pre_vote(make_candidate(), "2")
+
+
+def test_first_timeout_leaves_time_for_leader_to_connect() -> None:
+    raft = make_raft()
+    assert raft.tick_at == raft.election_timeout + raft.timing.election_start_extra
+
+
+@pytest.mark.parametrize(("sender", "term", "stays"), [("2", 1, True), ("2", 0, False), ("9", 1, False)])
+def test_only_current_reply_of_member_counts_as_contact(sender: str, term: int, stays: bool) -> None:
+    leader = make_leader()
+    leader.step_heartbeat_reply(sender, term, 1.0)
+    leader.tick(1.0)
+    assert leader.is_leader == stays

@@ -94,6 +94,10 @@ def test_rejects_decreasing_term_and_index_gap() -> None:
         log.append(6, [(5, 2)])
     with pytest.raises(InvariantError, match="outside"):
         log.truncate_after(4)
+    with pytest.raises(InvariantError, match="outside"):
+        log.compact(4)
+    with pytest.raises(InvariantError, match="cannot follow"):
+        log.append(4, [(4, 2), (5, 3)])
     assert log.last_index == 3
 
 

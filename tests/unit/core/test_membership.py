@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -21,6 +22,7 @@ from support.bare_raft import (
 from zmqraft.core.messages import (
     AppendEntries,
     AppendToLog,
+    CommitNotice,
     RequestVote,
     VoteReply,
 )
@@ -84,6 +86,10 @@ def test_no_campaign_with_unknown_configuration(ids: str) -> None:
     raft.tick(1.0)
     raft.step_request_vote(RequestVote("2", 1, 0, 0, is_pre_vote=True), 1.0)
     assert raft.role is Role.FOLLOWER
+    assert raft.tick_at > 1.0
+    raft.step_heartbeat("2", 1, 1.0)
+    raft.step_transfer_notice("2", 1, "1", "test", 1.0)
+    assert raft.role is Role.FOLLOWER
 
 
 @pytest.mark.parametrize(("sender", "ids", "known"), [("2", "123", True), ("3", "123", False), ("2", "12", False)])
@@ -113,6 +119,8 @@ def test_removed_peer_campaigns_after_timeout_until_removal_commits(commit: int,
     raft.step_append_entries(replace(append(1, 0, 0, 1, commit=commit), configurations=[(1, members("23"))]), 0.0)
     raft.step_request_vote(RequestVote("3", 1, 0, 0, is_pre_vote=True), now)
     assert raft.role is role
+    raft.tick(2.0)
+    assert raft.role is Role.LEARNER
 
 
 @pytest.mark.parametrize(("own_id", "leader_id"), [("1", None), ("4", "3")])
@@ -172,3 +180,41 @@ def test_new_configuration_leaves_time_for_responses() -> None:
     leader.step_heartbeat_reply("2", 1, 1.0)
     leader.propose(Terms(2, (1,)), [(2, members("13", old="123"))], 1.0)
     assert leader.quorum_until > 1.0
+
+
+def test_ignores_term_and_notice_of_refused_leader() -> None:
+    raft = make_follower()
+    raft.step_append_entries(append(2, 0, 0, 2), 0.0)
+    raft.step_higher_term("9", 3, 0.0, from_leader=True)
+    raft.step_commit_notice(CommitNotice("9", 2, 1), 0.0)
+    assert (raft.current_term, raft.commit_index) == (2, 0)
+
+
+def test_peer_has_no_election_timer_before_admission() -> None:
+    raft = make_raft(is_admitted=False)
+    raft.tick(1.0)
+    assert raft.role is Role.LEARNER
+    assert raft.tick_at == raft.next_deadline(1.0) == math.inf
+
+
+def test_key_rotation_changes_url_and_keeps_match_index() -> None:
+    leader = make_leader()
+    replicate(leader, make_raft(own_id="2"))
+    propose(leader, leader.configuration.joint_with((("1", "tcp://1"), ("2", "tcp://2?key=new"))))
+    assert (leader.progress["2"].url, leader.progress["2"].match) == ("tcp://2?key=new", 1)
+
+
+def test_leader_records_removals() -> None:
+    leader = make_leader()
+    assert not leader.is_removed
+    propose(leader, members("12", old="123"))
+    assert leader.removed == {"3"}
+
+
+def test_follower_neither_completes_nor_confirms_joint_configuration() -> None:
+    raft = make_follower()
+    raft.on_snapshot_installed(5, 2, (4, members("12", old="123")))
+    assert not raft.needs_final_configuration
+    raft.on_snapshot_installed(9, 2, None)
+    raft.confirm_configuration("2", members("123").urls)
+    assert not raft.is_configuration_known

@@ -53,3 +53,10 @@ def test_rejection_confirms_its_read_and_abandons_later_requests() -> None:
     assert progress.maybe_decrease(None, 1)
     assert not progress.pending
     assert (progress.read_sent, progress.read_acknowledged) == (1, 1)
+
+
+def test_awaited_notice_is_immediate_and_capped_at_match_index() -> None:
+    progress = acknowledged(7)
+    progress.awaited_index = 9
+    assert progress.maybe_notify_commit(9, 0.0, delay=1.0) == 7
+    assert progress.maybe_notify_commit(9, 0.0, delay=1.0) is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -10,9 +11,11 @@ from support.bare_raft import (
     Terms,
     append,
     exchange,
+    make_follower,
     make_leader,
     make_raft,
     propose,
+    replicate,
     send,
 )
 from zmqraft.core.messages import (
@@ -43,6 +46,7 @@ def make_steady_leader() -> Raft:
         (lambda: make_raft(1).propose_checkpoint(), "cannot propose a checkpoint"),
         (lambda: make_leader().propose(Terms(3, (1,)), [], 0.0), "cannot follow index"),
         (lambda: make_leader().propose(Terms(2, (2,)), [], 0.0), "have terms"),
+        (lambda: make_raft().step_append_entries(replace(append(1), entries=Terms(2, (1,))), 0.0), "entries start at"),
         (lambda: make_raft(ids="1").log_synced(), "take_log_effects"),
         (lambda: make_raft(1).log_synced(1), "cannot sync"),
         (lambda: make_leader().log_synced(2), "cannot sync"),
@@ -153,3 +157,88 @@ def test_notice_commits_only_entries_verified_in_its_term(term: int, index: int,
     raft.step_heartbeat("2", term, 0.0)
     raft.step_commit_notice(CommitNotice("2", term, index), 0.0)
     assert raft.commit_index == committed
+
+
+def test_campaign_forgets_verified_entries() -> None:
+    raft = make_raft()
+    raft.step_append_entries(append(1, 0, 0, 1), 0.0)
+    raft.become_candidate(1.0, "test")
+    raft.step_commit_notice(CommitNotice("3", 2, 1), 1.0)
+    assert raft.commit_index == 0
+
+
+def test_conflicting_snapshot_discards_durable_entries() -> None:
+    raft = make_follower(1, 1, 1)
+    raft.on_snapshot_installed(2, 2, None)
+    assert raft.synced_index == 2
+
+
+def test_leader_must_not_contradict_snapshot() -> None:
+    raft = make_follower()
+    raft.on_snapshot_installed(2, 2, None)
+    assert raft.step_append_entries(append(3, 2, 1, leader="9"), 1.0) is None
+    with pytest.raises(InvariantError, match="committed entry has term 2"):
+        raft.step_append_entries(append(3, 2, 1), 1.0)
+
+
+def test_conflict_hint_skips_no_committed_entry() -> None:
+    raft = make_raft(1, 1, 1, commit=2)
+    assert raft.step_append_entries(append(2, 3, 2), 0.0) == AppendReply(2, False, conflict_index=3)
+
+
+def test_commit_index_is_capped_for_peer_without_notices() -> None:
+    assert send(make_steady_leader(), "3") == append(1, 0, 0, 1, commit=0, leader="1")
+
+
+def test_reads_share_a_number_until_next_append() -> None:
+    leader = make_steady_leader()
+    send(leader, "2")
+    number = leader.begin_read()
+    assert leader.begin_read() == number
+    assert send(leader, "2")
+    assert leader.begin_read() > number
+
+
+@pytest.mark.parametrize(("sender", "term", "committed"), [("2", 1, 1), ("2", 0, 0), ("9", 1, 0)])
+def test_only_current_snapshot_reply_of_member_counts(sender: str, term: int, committed: int) -> None:
+    leader = make_leader()
+    leader.step_snapshot_reply(sender, term, 1, 0.0)
+    assert leader.commit_index == committed
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+def test_follower_counts_again_after_recovering_its_data(by_snapshot: bool) -> None:
+    leader = make_steady_leader()
+    index = propose(leader)
+    exchange(leader, make_raft(own_id="2"))
+    if by_snapshot:
+        leader.step_snapshot_reply("2", 1, index, 0.1)
+    else:
+        exchange(leader, make_raft(1, 1, own_id="2"), 0.1)
+    assert leader.commit_index == index
+
+
+def test_snapshot_waits_for_appends_in_flight() -> None:
+    leader = make_steady_leader()
+    send(leader, "2")
+    index = propose(leader)
+    replicate(leader, make_raft(own_id="3"))
+    leader.log.compact(index)
+    assert leader.message_to("2", 0.0) is None
+    leader.step_append_reply("2", AppendReply(1, True), 0.0)
+    assert leader.message_to("2", 0.0) == SendSnapshot(1)
+
+
+def test_snapshot_transfer_needs_no_heartbeat_timer() -> None:
+    leader = make_steady_leader()
+    leader.log.compact(1)
+    assert leader.message_to("3", 0.0) == SendSnapshot(1)
+    assert leader.next_deadline(0.0) > 0.0
+
+
+def test_adopted_entries_are_written() -> None:
+    leader = make_leader()
+    entries = Terms(2, (1,))
+    leader.log.append(2, entries.term_runs())
+    leader.adopt_unwritten(entries)
+    assert leader.take_log_effects() == [AppendToLog(entries)]
