@@ -13,6 +13,7 @@ import click
 from bench.harness.options import remove_working_directories
 from bench.harness.processes import SIGNALS, BenchError, kill_all
 from bench.scenarios.aging import aging
+from bench.scenarios.builds import builds
 from bench.scenarios.calls import calls
 from bench.scenarios.check import check
 from bench.scenarios.compare import compare
@@ -41,6 +42,7 @@ cli = click.Group(
     context_settings={"help_option_names": _HELP, "show_default": True},
     commands=[
         aging,
+        builds,
         calls,
         catch_up,
         check,

@@ -132,14 +132,14 @@ class Operations:
 
 def measure_speedups(connection: Connection) -> dict[str, float]:
     """Return the CPU time of each fallback as a multiple of the compiled module's. Runs in a worker process."""
-    pure, compiled = ({name: _timer(each) for name, each in Operations(build)} for build in (PURE, COMPILED))
+    pure, compiled = ({name: cpu_timer(each) for name, each in Operations(build)} for build in (PURE, COMPILED))
     gc.collect()
     gc.disable()
     samples = [{name: pure[name]() / compiled[name]() for name in pure} for _ in range(SAMPLES)]
     return {name: statistics.median(ratios[name] for ratios in samples) for name in pure}
 
 
-def _timer(operation: Operation) -> Callable[[], float]:
+def cpu_timer(operation: Operation) -> Callable[[], float]:
     """Return a function that repeats an operation for `SAMPLE_S`, and returns its mean CPU time in seconds."""
 
     def timed(count: int) -> float:

@@ -24,6 +24,7 @@ from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.namespaces import missing_for_network
 from zmqraft import __version__
+from zmqraft._accel import EXTENSIONS
 
 pytestmark = linux_only("the benchmarks")
 
@@ -61,6 +62,14 @@ def test_sweep(bench: Bench) -> None:
     status, output, errors = bench("sweep --rounds 1 --seconds 0.1 --in-flight 4")
     assert status == 0, errors
     assert re.search(r"^\| in flight \| +baseline \| +zmqraft.*\n.*\n\| 4 [ |\d,]+\([\d.]+\) \|$", output, re.M)
+
+
+@pytest.mark.skipif(not EXTENSIONS, reason="needs the compiled modules")
+@pytest.mark.usefixtures("compiler")
+def test_builds(bench: Bench) -> None:
+    status, output, errors = bench("builds --rounds 1 --seconds 0.1")
+    assert status == 0, errors
+    assert len(re.findall(r"\([\d.]+ to [\d.]+\) \|$", output, re.M)) == 4
 
 
 def test_streaming(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
