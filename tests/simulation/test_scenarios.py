@@ -232,6 +232,9 @@ def test_power_cut_between_joint_commit_and_final_configuration() -> None:
     cluster.crash_handler = lambda peer, failure: None
     scenario.client.change_members(["1", "2"])
     cluster.run_until(lambda: leader.running.raft.configuration.is_joint)
+    # The leader also stores that its new member runs zmqraft. That write must not be the one that is cut.
+    cluster.run_until(lambda: "runs_zmqraft" in leader.persistence.admission)
+    assert len(cluster.invariants.committed) < leader.log.last_index
     joint_index, leader.disk.cut_after = leader.log.last_index, 0
     cluster.run_until(lambda: leader.engine is None)
     assert len(cluster.invariants.committed) == joint_index

@@ -66,5 +66,6 @@ def test_failover_releases_the_old_sockets(clients: Clients, scripted: FakePeers
                 scripted.leader = leader_id
                 await client.request_update(b"data")
             await until(context.has_released_closed_sockets)
+            await until(lambda: any(reference() is None for reference in context.references))
 
     clients.run(scenario(), count_descriptors=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -26,7 +27,7 @@ from zmqraft.core.messages import (
     RequestVote,
     VoteReply,
 )
-from zmqraft.core.raft import Raft, Role
+from zmqraft.core.raft import Raft, Role, Timing
 
 
 @pytest.mark.parametrize(
@@ -218,3 +219,47 @@ def test_follower_neither_completes_nor_confirms_joint_configuration() -> None:
     raft.on_snapshot_installed(9, 2, None)
     raft.confirm_configuration("2", members("123").urls)
     assert not raft.is_configuration_known
+
+
+def with_pending_change(own_id: str, old: str | None = None) -> Raft:
+    """Return a peer whose only entry removes peer 3, and is not committed."""
+    raft = make_raft(own_id=own_id)
+    raft.step_append_entries(replace(append(1, 0, 0, 1), configurations=((1, members("12", old)),)), 0.0)
+    sync(raft)
+    assert raft.configurations.previous == members("123")
+    return raft
+
+
+def test_restart_takes_the_removals_from_the_log_and_the_timing_from_the_host() -> None:
+    old = with_pending_change("1", old="123")
+    stored = {"configurations": old.configurations, "log": old.log, "current_term": 1, "voted_for": None}
+    timing = Timing()
+    raft = Raft("1", **stored, commit_index=0, now=0.0, random=Random(1), timing=timing)
+    assert raft.removed == {"3"}
+    assert raft.timing is timing
+
+
+@pytest.mark.parametrize(("own_id", "campaigns"), [("3", True), ("9", False)])
+def test_only_a_former_member_campaigns_during_a_removal(own_id: str, campaigns: bool) -> None:
+    raft = with_pending_change(own_id)
+    raft.step_request_vote(RequestVote("1", 1, 0, 0, is_pre_vote=True), 1.0)
+    assert (raft.role is Role.CANDIDATE) is campaigns
+
+
+def test_commit_releases_the_previous_configuration() -> None:
+    raft = with_pending_change("1")
+    raft.step_append_entries(append(1, 1, 1, commit=1), 0.0)
+    assert raft.configurations.previous is None
+
+
+@pytest.mark.parametrize(("own_id", "term"), [("1", 3), ("9", 2)], ids=["member", "same term"])
+def test_fetched_term_moves_only_a_learner_that_is_behind(own_id: str, term: int) -> None:
+    raft = make_follower(own_id=own_id)
+    raft.advance_learner_term(term, 0.0)
+    assert (raft.current_term, raft.leader_id) == (2, "2")
+
+
+def test_equal_term_is_not_a_higher_term() -> None:
+    raft = make_follower()
+    raft.step_higher_term(peer_id="3", term=2, now=10.0, from_leader=False)
+    assert raft.leader_id == "2"
