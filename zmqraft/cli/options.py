@@ -76,7 +76,7 @@ request_id_option = click.option(
     "--request-id",
     metavar="ID",
     callback=_parse_request_id,
-    help="Retries with the same ID are applied at most once.",
+    help="Retries with the same id are applied at most once.",
 )
 
 
