@@ -1,0 +1,17 @@
+"""The owner of a data directory."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from pathlib import Path
+
+from zmqraft import KeyValue
+from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.node.owner import Candidate
+
+
+def test_holds_resource_while_owning(tmp_path: Path) -> None:
+    resource = BytesIO()
+    with Candidate("a", tmp_path, catalog_of(KeyValue())).owning(resource):
+        assert not resource.closed
+    assert resource.closed
