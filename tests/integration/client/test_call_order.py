@@ -68,6 +68,7 @@ def test_new_task_follows_admitted_tasks(tmp_path: Path, in_flight_max: int) -> 
     asyncio.run(scenario())
 
 
+@pytest.mark.quick
 def test_small_update_takes_no_seat_before_a_waiting_one(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with recording_peer(tmp_path, in_flight_max=3) as (_, client, applied):

@@ -200,6 +200,7 @@ def test_failed_producer_frees_its_updates_without_a_garbage_collection() -> Non
         gc.enable()
 
 
+@pytest.mark.quick("asyncio")
 def test_waits_for_disk_space_with_one_warning(clients: Clients, scripted: FakePeers, warnings: Warnings) -> None:
     async def scenario() -> None:
         scripted["1"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, None, "no space")]

@@ -61,6 +61,7 @@ def downloaded(items: list[EntriesItem], **status: object) -> Backup:
         pytest.param([entries(1, 2), *snapshot(3), entries(4, 5)], b"state", [4, 5], id="compacted"),
         pytest.param([snapshot(3)[0], entries(1, 5)], b"", [1, 2, 3, 4, 5], id="abandoned snapshot"),
         pytest.param([*snapshot(2), snapshot(4)[0], entries(3, 5)], b"state", [3, 4, 5], id="abandoned second"),
+        pytest.param([SnapshotChunk(3, 1, 0, 9000, bytes(8000)), *snapshot(5)], b"state", [], id="shorter snapshot"),
         pytest.param([snapshot(3)[0], *snapshot(5, b"newer")], b"newer", [], id="replaced snapshot"),
     ],
 )

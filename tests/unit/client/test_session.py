@@ -673,6 +673,18 @@ class TestDuplicates:
         assert sinks[0].pending
         assert sinks[1].result == 9
 
+    def test_duplicate_inherits_doubt_about_earlier_attempts(self) -> None:
+        driver = Driver.for_peer()
+        first = UpdateRequest(SECRET, self.ID, b"data", Sink())
+        driver.start(first)
+        duplicate = driver.update(b"data", request_id=self.ID)
+        driver.read_one(b"=")
+        driver.advance(TIMEOUT_S)
+        resent = driver.read_one(b"=")
+        driver.session.cancel(first)
+        driver.reply(resent, Protocols.REQUEST_UPDATE, False, None, "no space")
+        assert "may or may not have been committed" in str(duplicate.result)
+
     def test_rejects_id_reuse_by_other_request_type(self, driver: Driver) -> None:
         first, second = driver.update(request_id=self.ID), Sink()
         driver.start(ConfigUpdateRequest(SECRET, self.ID, [("1", URLS["1"])], second))

@@ -516,6 +516,14 @@ class TestEvents:
             harness.advance(seconds)
             assert indexes == [1]
 
+    def test_stale_index_includes_skipped_snapshot(self) -> None:
+        harness = Harness("oldest", snapshots=Snapshots.NONE)
+        indexes: list[int] = []
+        harness.subscription.on("stale", indexes.append)
+        harness.driver.reply(harness.find_leader(), Protocols.REQUEST_ENTRIES, SNAPSHOT, [0, 1, 1], 3, [b"s"])
+        harness.advance(6 * IDLE_TIMEOUT_S)
+        assert indexes == [3]
+
     def test_fresh_and_stale(self) -> None:
         harness, events = Harness(), []
         for name in ("fresh", "stale", "timeout"):

@@ -252,6 +252,19 @@ def test_overload_leaves_throughput_intact(caller: Caller) -> None:
     assert any("too many calls in flight" in str(future.exception()) for future in futures if future.done())
 
 
+def test_backlog_holds_back_calls_that_would_time_out_in_flight(caller: Caller) -> None:
+    caller.call("a")
+    batch = caller.batch()
+    caller.now += 0.45
+    caller.respond(batch, Status.OK, [RETURNED])
+    late = caller.call("a", timeout=0.1)
+    for _ in range(1000):
+        caller.call("b")
+    assert set("".join(map(names, caller.batches()))) == {"b"}
+    caller.advance(0.3)
+    assert error_type(late) is RequestTimeoutError
+
+
 def test_long_round_trip_only_delays_a_backlog(caller: Caller) -> None:
     caller.call("a")
     batch = caller.batch()
