@@ -255,3 +255,24 @@ def test_stops_the_leaders_stream_after_one_part(scenario: Scenario, monkeypatch
     assert stop[0] == request[0]
     _, _, _, count, *_ = Protocols.REQUEST_ENTRIES.decode_request(stop[1:])
     assert count == 0
+
+
+def test_oversized_chunk_restarts_download(scenario: Scenario) -> None:
+    cluster = scenario.cluster
+    for peer_id in cluster.ids:
+        scenario.compact(peer_id)
+    snapshot = cluster.peers["2"].log.snapshot
+    content = snapshot.read(0, 1 << 20)
+    scenario.corrupt_snapshot("1")
+
+    def pad_first_chunk(is_reply: bool, source: str, target: str, frames: list[bytes]) -> bool:
+        if is_reply and content in frames:
+            frames[frames.index(content)] += b"!"
+            cluster.network.filter = None
+        return True
+
+    cluster.network.filter = pad_first_chunk
+    cluster.start("1")
+    scenario.wait_for_equal_logs()
+    assert cluster.network.filter is None
+    assert cluster.peers["1"].log.snapshot.read(0, 1 << 20) == content

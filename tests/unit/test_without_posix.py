@@ -18,6 +18,7 @@ from zmqraft import KeyValue
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import outgoing
 from zmqraft.replicated.store.codec import Codec, kinds, registry
+from zmqraft.storage import SnapshotFile
 from zmqraft.testing import LocalCluster
 
 #: Removes what Windows does not have.
@@ -105,3 +106,9 @@ def test_paths_keep_their_syntax_between_systems(monkeypatch: pytest.MonkeyPatch
     assert data == windows.encode(PureWindowsPath("C:/a/b"))
     assert windows.decode(data) == from_windows
     assert type(windows.decode(data)) is WindowsPath
+
+
+def test_files_of_peer_are_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setitem(sys.modules, "resource", None)
+    with pytest.raises(ConfigurationError, match="Linux or macOS"):
+        SnapshotFile.open(tmp_path / "snap")

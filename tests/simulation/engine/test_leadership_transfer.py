@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
-from zmqraft.constants import TRANSFER_NOTICE
+from zmqraft.constants import REQUEST_CONFIG, TRANSFER_NOTICE
 from zmqraft.protocol import Protocols, new_request_id
 
 
@@ -178,3 +178,13 @@ def test_holds_streams_and_membership_changes() -> None:
     cluster.run(0.2)
     assert cluster.change_result(change) == (0, target.id)
     assert Protocols.REQUEST_ENTRIES.decode_response(cluster.client_replies[b"\5"][-1])[:2] == (0, target.id)
+
+
+def test_leader_reports_configuration_while_it_holds_updates() -> None:
+    cluster, (leader, target, *_) = ready()
+    cluster.crash(target.id)
+    cluster.transfer(target.id)
+    cluster.run_until(lambda: leader.running.clients.is_holding)
+    cluster.request(leader.id, b"\1", [REQUEST_CONFIG, SECRET])
+    cluster.run_until(lambda: b"\1" in cluster.client_replies)
+    assert leader.running.clients.is_holding

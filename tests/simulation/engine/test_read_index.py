@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, settled
-from zmqraft.constants import READ_INDEX
+from support.virtual_cluster import SECRET, Peer, settled, started
+from zmqraft.constants import QUERY, READ_INDEX
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server.engine.clients import requests
 
@@ -144,3 +144,14 @@ def test_rolled_back_follower_does_not_confirm_read() -> None:
     assert reads.response(message_id) is None
     reads.cluster.start(other.id)
     reads.cluster.run_until(lambda: reads.response(message_id) == (2, ABSENT))
+
+
+def test_follower_without_state_machine_redirects_query() -> None:
+    cluster, (_, follower, bare) = started()
+    cluster.commit(b"tea")
+    bare.running.clients.has_state = False
+    for peer in (follower, bare):
+        cluster.request(peer.id, b"\1", Protocols.QUERY.encode_request(QUERY, SECRET, b"", b"tea"))
+        cluster.run(0.1)
+    redirect, reply = cluster.client_replies[b"\1"]
+    assert reply == redirect

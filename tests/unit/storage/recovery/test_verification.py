@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -453,3 +454,24 @@ def test_crash_states_are_never_bad(number: int, seed: int, caplog: pytest.LogCa
             last = [report.values["lastIndex"] for report in reports if "lastIndex" in report.values]
             assert max(last) == recovered[-1].index
     log.close()
+
+
+def test_corrupt_first_entry_of_single_file_is_bad() -> None:
+    disk = log_disk(closed=True)
+    with contextlib.closing(IndexFile.open(SECOND, fs=disk, writable=False)) as file:
+        offset = file.data_offset
+    disk.flip(SECOND, offset, 0)
+    assert found(verify(SECOND, fs=disk), Severity.BAD) == [(SECOND, offset, 8)]
+
+
+def test_interrupted_truncation_revives_no_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = log_disk(closed=True)
+    with monkeypatch.context() as patch, contextlib.closing(IndexFile.open(SECOND, fs=disk, writable=True)) as file:
+        # The offsets are zeroed, but the entries and their checksums remain.
+        patch.setattr(IndexFile, "_clear_tail", Mock(side_effect=SystemExit))
+        with pytest.raises(SystemExit):
+            file.truncate(2)
+        crashed = disk.crash()
+    assert not found(verify("/data", fs=read_only(crashed)), Severity.BAD)
+    with contextlib.closing(open_log(crashed)) as log:
+        assert log.last_index == 9
