@@ -90,11 +90,11 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.slow
 def test_process_starts_while_only_member_is_corrupted() -> None:
-    """This seed shrinks the cluster to one member. About a third of the further corruptions hit that member."""
+    """This seed shrinks the cluster to one member. Some of the further corruptions hit that member."""
     seed = 996521423
     drawn = run_seed(seed, workload=OBJECTS).faults
     for number in range(50):
-        result = run_seed(seed, [*drawn, Fault("state corruption", 0.35, 0, 0, number)], workload=OBJECTS)
+        result = run_seed(seed, [*drawn, Fault("state corruption", 0.2, 0, 0, number)], workload=OBJECTS)
         assert result.violation is None, result.message
         if result.counts["refused starts"]:
             return
