@@ -67,7 +67,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 @pytest.fixture(params=["blocking", "asyncio"])
 def service(request: pytest.FixtureRequest) -> str:
     if request.param == "blocking":
-        return SERVE + block("serve(producer)")
+        return re.sub("def serve.*", SERVE, block("serve(producer)"))
     (handler,) = re.findall(r"`(loop.add_signal_handler.*?)`", GUIDE)
     return ASYNCIO_SERVICE.format(handler=handler)
 
