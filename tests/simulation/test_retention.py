@@ -283,21 +283,26 @@ def write_slowly(service: Service, count: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fault", "earlier_count", "missed_count", "ratio_max"),
-    [(Service.wipe, 2, 42, 2.5), (Service.kill, 2, 42, 2.5), (Service.kill, 44, 26, 2.8)],
-    ids=["wiped", "down", "down with a waiting snapshot"],
-)
-def test_backlog_is_captured_where_due(
-    fault: Callable[[Service, str], None], earlier_count: int, missed_count: int, ratio_max: float
-) -> None:
+@pytest.mark.parametrize("fault", [Service.wipe, Service.kill], ids=["wiped", "down"])
+def test_backlog_is_captured_where_due(fault: Callable[[Service, str], None]) -> None:
     service = Service(size=3, keep_bytes=KEPT_COUNT * SIZE)
-    write_slowly(service, earlier_count)
+    write_slowly(service, 2)
     fault(service, "3")
-    write_slowly(service, missed_count)
+    write_slowly(service, 42)
     service.deploy(Total, "3")
     assert service.peers["3"].machine.restored == []
-    assert write_slowly(service, KEPT_COUNT) <= ratio_max * KEPT_COUNT
+    assert write_slowly(service, KEPT_COUNT) <= 2.5 * KEPT_COUNT
+
+
+@pytest.mark.slow
+def test_backlog_behind_a_waiting_snapshot_enlarges_the_log_only_once() -> None:
+    service = Service(size=3, keep_bytes=KEPT_COUNT * SIZE)
+    write_slowly(service, 44)
+    service.kill("3")
+    write_slowly(service, 32)
+    service.deploy(Total, "3")
+    assert write_slowly(service, KEPT_COUNT) > 2.5 * KEPT_COUNT
+    assert write_slowly(service, KEPT_COUNT) <= 2.5 * KEPT_COUNT
 
 
 @pytest.mark.parametrize("step", [1, 0], ids=["accepted", "refused"])

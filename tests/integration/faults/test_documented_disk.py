@@ -98,6 +98,7 @@ class Service(SteadyCluster):
         self._machines: dict[str, InMemory] = {}
         self._random = random
         self._count = 0
+        self._count_at_start: dict[str, int] = {}
         self._disk_size = disk_size_needed(
             self._settings["a"].data.compact, entry_size=ENTRY_SIZE, write_rate=STEP_COUNT * ENTRY_SIZE / 2
         )
@@ -120,6 +121,7 @@ class Service(SteadyCluster):
             if self._machine is not None:
                 self._machines[peer_id] = self._machine(self._directory / f"state-{peer_id}")
             self.add(self._settings[peer_id], self._machines.get(peer_id))
+            self._count_at_start[peer_id] = self._count
         self.write(1)
 
     def stop(self, peer_id: str) -> None:
@@ -155,8 +157,11 @@ class Service(SteadyCluster):
             # Two steps of afterBytes, since a reader may delay one.
             wait_for(lambda: log_size() <= 1.5 * KEEP_BYTES, f"{peer.id} to discard entries")
         else:
-            # The factor for two logs on its own, because the fixed margins of the disk hide it at small sizes.
-            assert log_size() <= 2 * 2.5 * KEEP_BYTES
+            # A peer catches up in its first step, and keeps that backlog until keepBytes of entries follow it.
+            has_backlog = self._count - self._count_at_start[peer.id] <= STEP_COUNT + KEPT_COUNT
+            log_count = 2 if has_backlog else 1
+            # The log on its own, because the fixed margins of the disk hide it at small sizes.
+            assert log_size() <= log_count * 2.5 * KEEP_BYTES
             assert self._machines[peer.id].count == self._count
         assert log_size() >= min(KEEP_BYTES, self._count * ENTRY_SIZE)
 
