@@ -31,7 +31,7 @@ class RecordingContext(zmq.Context):
     def has_released_closed_sockets(self) -> bool:
         gc.collect()
         sockets = [reference() for reference in self.references]
-        return not any(each is not None and each.closed for each in sockets)
+        return None in sockets and not any(each is not None and each.closed for each in sockets)
 
 
 class RecordingSocket(zmq.Socket):
@@ -66,6 +66,5 @@ def test_failover_releases_the_old_sockets(clients: Clients, scripted: FakePeers
                 scripted.leader = leader_id
                 await client.request_update(b"data")
             await until(context.has_released_closed_sockets)
-            await until(lambda: any(reference() is None for reference in context.references))
 
     clients.run(scenario(), count_descriptors=False)

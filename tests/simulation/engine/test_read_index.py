@@ -9,6 +9,7 @@ import pytest
 from support.virtual_cluster import SECRET, Peer, settled, started
 from zmqraft.constants import QUERY, READ_INDEX
 from zmqraft.protocol import ABSENT, Protocols
+from zmqraft.protocol.results import encode_redirect
 from zmqraft.server.engine.clients import requests
 
 
@@ -147,11 +148,9 @@ def test_rolled_back_follower_does_not_confirm_read() -> None:
 
 
 def test_follower_without_state_machine_redirects_query() -> None:
-    cluster, (_, follower, bare) = started()
+    cluster, (leader, bare, _) = started()
     cluster.commit(b"tea")
     bare.running.clients.has_state = False
-    for peer in (follower, bare):
-        cluster.request(peer.id, b"\1", Protocols.QUERY.encode_request(QUERY, SECRET, b"", b"tea"))
-        cluster.run(0.1)
-    redirect, reply = cluster.client_replies[b"\1"]
-    assert reply == redirect
+    cluster.request(bare.id, b"\1", Protocols.QUERY.encode_request(QUERY, SECRET, b"", b"tea"))
+    cluster.run(0.1)
+    assert cluster.client_replies[b"\1"] == [[encode_redirect(leader.id)]]

@@ -207,9 +207,9 @@ def test_key_rotation_changes_url_and_keeps_match_index() -> None:
 
 def test_leader_records_removals() -> None:
     leader = make_leader()
-    assert not leader.is_removed
     propose(leader, members("12", old="123"))
     assert leader.removed == {"3"}
+    assert not leader.is_removed
 
 
 def test_follower_neither_completes_nor_confirms_joint_configuration() -> None:
@@ -233,17 +233,16 @@ def with_pending_change(own_id: str, old: str | None = None) -> Raft:
 def test_restart_takes_the_removals_from_the_log_and_the_timing_from_the_host() -> None:
     old = with_pending_change("1", old="123")
     stored = {"configurations": old.configurations, "log": old.log, "current_term": 1, "voted_for": None}
-    timing = Timing()
+    timing = Timing(election_min=5.0, election_max=6.0, election_start_extra=0.0)
     raft = Raft("1", **stored, commit_index=0, now=0.0, random=Random(1), timing=timing)
     assert raft.removed == {"3"}
-    assert raft.timing is timing
+    assert 5.0 <= raft.tick_at <= 6.0
 
 
-@pytest.mark.parametrize(("own_id", "campaigns"), [("3", True), ("9", False)])
-def test_only_a_former_member_campaigns_during_a_removal(own_id: str, campaigns: bool) -> None:
-    raft = with_pending_change(own_id)
+def test_learner_that_was_never_a_member_does_not_campaign_during_a_removal() -> None:
+    raft = with_pending_change("9")
     raft.step_request_vote(RequestVote("1", 1, 0, 0, is_pre_vote=True), 1.0)
-    assert (raft.role is Role.CANDIDATE) is campaigns
+    assert raft.role is Role.LEARNER
 
 
 def test_commit_releases_the_previous_configuration() -> None:

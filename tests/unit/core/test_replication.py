@@ -159,6 +159,12 @@ def test_notice_commits_only_entries_verified_in_its_term(term: int, index: int,
     assert raft.commit_index == committed
 
 
+def test_notice_from_a_later_term_is_ignored() -> None:
+    raft = make_follower()
+    raft.step_commit_notice(CommitNotice("3", 3, 0), 0.0)
+    assert (raft.current_term, raft.leader_id) == (2, "2")
+
+
 def test_campaign_forgets_verified_entries() -> None:
     raft = make_raft()
     raft.step_append_entries(append(1, 0, 0, 1), 0.0)

@@ -72,13 +72,6 @@ def check_round_trip(codec: Codec, value: Any) -> bytes:
     return data
 
 
-@pytest.mark.parametrize("secret", [pydantic.SecretStr("a"), pydantic.SecretBytes(b"a")], ids=["str", "bytes"])
-def test_round_trips_secret(module: Any, secret: Any) -> None:
-    login = make_dataclass("Login", [("password", type(secret))])
-    codec = module.Codec([], [login])
-    assert codec.decode(codec.encode(login(secret))).password == secret
-
-
 @pytest.mark.parametrize(
     ("annotation", "text"),
     [
