@@ -95,8 +95,11 @@ def test_doctor_says_what_repair_waits_for(tmp_path: Path) -> None:
 
         def is_explained() -> bool:
             result = run_command("doctor", "--json", "-c", cluster.config)
+            findings.clear()
             for finding in map(json.loads, result.stdout.splitlines()):
                 findings[finding["problem"], *finding["peers"]] = finding
+            if ("repairing", "2") not in findings:
+                return False  # Peer 2 may have started too late for the probe, but in time to answer peer 1.
             return "2 has no such entry" in findings.get(("repairing", "1"), {}).get("message", "")
 
         wait_for(is_explained, "the diagnosis")
