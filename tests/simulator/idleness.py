@@ -53,7 +53,6 @@ _OBJECT_LEADER_COUNTERS: Final = (
     "machine._leader.reads._watches._outbox_size",
     "machine._leader.writes._appended",
     "machine._leader.writes._proposed",
-    "machine._leader.writes.executor.inbox",
 )
 #: The same, from a client.
 _CLIENT_COUNTERS: Final = ("_applies.queued", "_session._order.sent", "_session._order.unsent", "_session._requests")
@@ -118,6 +117,11 @@ def _peer_counters(peer: SimulatedPeer) -> Iterator[tuple[str, int]]:
     if leader is None:
         return
     yield from _read(host, _OBJECT_LEADER_COUNTERS)
+    executor = leader.writes.executor
+    if executor is None:
+        yield "executor restarts", 1
+    else:
+        yield "executor's inbox", len(executor.inbox)
     yield "unsent read results", leader._read_worker._built_size - leader._read_worker._taken_size
     # Watches and workers always have a long poll pending.
     reads = leader.reads._reads

@@ -95,7 +95,8 @@ THRESHOLDS: Final[dict[str, dict[str, tuple[int, ...]]]] = {
     "replicated.caller.session": {"_SWEEP_COUNT_MIN": _COUNTS},
     "replicated.leader.executor": {"_ENTRY_SIZE": _SIZES, "_CHUNK": _COUNTS, "_UNCOMMITTED_SIZE_MAX": (1, 140_000)},
     "replicated.leader.inline": {"_ENTRY_SIZE_MAX": _SIZES},
-    "replicated.leader.leadership": {"PENDING_COUNT_MAX": _QUEUE_COUNTS, "UNSENT_SIZE_MAX": _SIZES},
+    # The long polls of observers and watches count as pending reads, and must leave room for other reads.
+    "replicated.leader.leadership": {"PENDING_COUNT_MAX": (8, 16), "UNSENT_SIZE_MAX": _SIZES},
     "replicated.leader.migration": {"_CHUNK": _COUNTS},
     "replicated.leader.scheduler": {"_FAILURES_MAX": _COUNTS},
     "replicated.leader.sessions": {"_SESSIONS_SIZE_MAX": _QUEUE_SIZES},
