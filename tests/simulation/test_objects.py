@@ -343,6 +343,68 @@ def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None
         assert second.is_held
 
 
+@pytest.mark.parametrize("is_queued", [False, True], ids=["before the request", "in the queue"])
+def test_process_whose_replica_stalls_does_not_block_a_lock(is_queued: bool) -> None:
+    """The ttl exceeds the call timeout, so retries of the request would keep the lease alive."""
+    scenario = Scenario("observer")
+    cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
+    other = scenario.applications.start_remote("client", scenario.leader)
+    first, stalled, last = (
+        LockBase(app.caller._channel, app.caller.options(timeout=0.5)._lock_terms("job", 1.0, None, "label"))
+        for app in (other, scenario.app, other)
+    )
+    with contextlib.closing(scenario.applications):
+        other.spawn(lambda _: first._enter())
+        cluster.run_until(lambda: first.is_held, 1.0)
+        lag.seconds = 0.0 if is_queued else 100.0
+        scenario.app.spawn(lambda _: stalled._enter())
+        cluster.run(0.2)
+        lag.seconds = 100.0
+        other.spawn(lambda _: first._exit(None))
+        other.spawn(lambda _: last._enter())
+        cluster.run_until(lambda: last.is_held, 2.0)
+
+        other.spawn(lambda _: last._exit(None))
+        cluster.run(2.0)
+        assert not stalled.is_held
+        idle_index = scenario.leader.log.last_index
+        cluster.run(1.0)
+        assert scenario.leader.log.last_index == idle_index
+
+        lag.seconds = 0.0
+        cluster.run_until(lambda: stalled.is_held, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("lag_seconds", "call_timeout", "timeout"),
+    [(100.0, 0.5, 0.1), (100.0, 50.0, 0.1), (100.0, 0.5, 0.7), (0.6, 0.5, None)],
+    ids=["short attempts", "long call timeout", "long attempts", "lag just above the call timeout"],
+)
+def test_repeated_attempts_of_a_lagging_process_do_not_block_a_lock(
+    lag_seconds: float, call_timeout: float, timeout: float | None
+) -> None:
+    scenario = Scenario("observer")
+    ReplicaLag(scenario.app).seconds = lag_seconds
+    other = scenario.applications.start_remote("client", scenario.leader)
+    problems = set()
+
+    async def keep_trying(app: Application) -> None:
+        terms = app.caller.options(timeout=call_timeout)._lock_terms("job", 2.0, timeout, "label")
+        while True:
+            with pytest.raises(RequestTimeoutError) as raised:
+                await LockBase(app.caller._channel, terms)._enter()
+            problems.add(raised.value.problem)
+
+    with contextlib.closing(scenario.applications):
+        scenario.app.spawn(keep_trying)
+        scenario.cluster.run(3.0)
+        if timeout is not None:
+            assert problems == {"the local replica did not catch up in time"}
+        lock = LockBase(other.caller._channel, other.caller._lock_terms("job", 2.0, None, "label"))
+        other.spawn(lambda _: lock._enter())
+        scenario.cluster.run_until(lambda: lock.is_held, 1.0 if timeout is None else 0.05)
+
+
 def test_leadership_settles_although_each_version_has_a_command_of_its_own() -> None:
     cluster = SimulatedCluster(3)
     with contextlib.closing(Applications(cluster, [])) as applications:

@@ -168,6 +168,7 @@ class _Connection:
     is_blocking = True
     has_tasks = False
     closed = False
+    is_lagging = False
 
     def __init__(self, cluster: InlineCluster) -> None:
         self.on_close: dict[object, None] = {}

@@ -28,7 +28,7 @@ from zmqraft.errors import (
     RequestTimeoutError,
     ZmqRaftError,
 )
-from zmqraft.replicated.caller.call_queue import Call, CallKind
+from zmqraft.replicated.caller.call_queue import REPLICA_LAG, Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.session import Routine, Task
 from zmqraft.replicated.messages import WATCH_WAIT, WatchTable, decode_result
@@ -96,6 +96,10 @@ async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) 
             raise
         else:
             return keeper
+
+
+def _is_replica_lag(error: ZmqRaftError) -> bool:
+    return isinstance(error, RequestTimeoutError) and error.problem == REPLICA_LAG
 
 
 class LeaseKeeper:
@@ -175,6 +179,8 @@ class LeaseKeeper:
                     message += f", and cannot be handed over while the cluster is unavailable ({outage})"
                 raise LockTimeoutError(message)
             problem = self._session.search_problem or getattr(self._last_failure, "problem", None)
+            if problem is None and self._session.is_waiting:
+                problem = REPLICA_LAG
             cause = problem or self._last_failure or "no response from a leader"
             error = RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
             error.problem = problem
@@ -284,6 +290,8 @@ class LeaseKeeper:
         # In that case, `_open` calls this method again once the request has ended.
         if not self._is_opening:
             self._session.spawn(self._release(), is_urgent=True)
+        elif self._session.is_waiting:
+            self._session.is_lagging = True
 
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
         """Run a command of `Locks` for this lease, and return its result."""
@@ -298,19 +306,42 @@ class LeaseKeeper:
         result = yield call
         return decode_result(codec, result)
 
+    def _await_replica(self) -> Routine[None]:
+        """Clear `CallSession.is_lagging` if the local replica catches up within the time limit of a call.
+
+        Until then, this process neither requests a lock nor renews a place in its queue. It could not enter the lock,
+        and would only keep it from all others.
+        """
+        deadline = self._driver.now() + self.terms.call_timeout
+        refresh = Call(CallKind.QUERY, name="", arguments=b"", key=None, deadline=deadline)
+        try:
+            yield refresh
+        except RequestTimeoutError as error:
+            self._last_failure = error
+            yield self._driver.now() + _RETRY_DELAY
+        else:
+            self._session.is_lagging = False
+
     def _open(self) -> Routine[None]:
         """Request the lease. Then start renewing it and, if someone else holds the lock, watching the queue."""
         while self._error is None:
             try:
+                if self.terms.name is not None and self._session.is_lagging:
+                    yield from self._await_replica()
+                    continue
                 yield from self._request_lease()
                 break
             except (RequestTimeoutError, DiskFullError) as error:
                 self._last_failure = error
                 self._may_exist = True
-                if self.terms.timeout:
-                    yield self._driver.now() + _RETRY_DELAY
-                else:
+                self._session.is_lagging |= _is_replica_lag(error)
+                if not self.terms.timeout:
                     self._fail(error)
+                elif _is_replica_lag(error):
+                    # This lease may have the lock, so let `acquire` release it and start over.
+                    self._fail(LeaseLostError(REPLICA_LAG))
+                else:
+                    yield self._driver.now() + _RETRY_DELAY
             except Exception as error:
                 self._fail(error)
         self._is_opening = False
@@ -396,6 +427,9 @@ class LeaseKeeper:
                 return
             sent_at = driver.boot_time()
             try:
+                if is_queued and self._session.is_lagging:
+                    yield from self._await_replica()
+                    continue
                 revision, request = yield from self._call("renew", ttl)
                 self._on_renewed(sent_at, revision, request)
             except (LeaseLostError, AccessDeniedError) as error:
@@ -403,6 +437,7 @@ class LeaseKeeper:
                 return
             except ZmqRaftError as error:
                 self._last_failure = error
+                self._session.is_lagging |= _is_replica_lag(error)
                 yield driver.now() + _RETRY_DELAY
 
     def _await_turn(self) -> Routine[None]:

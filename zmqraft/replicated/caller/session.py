@@ -301,6 +301,8 @@ class CallSession(ClientSession):
         #: Set while a caller on the `DirectPath` waits for the local replica. Whichever thread changes the replica must
         #: then call this function.
         self.wake_caller: Callable[[], None] | None = None
+        #: Whether a request for a lease has given up waiting for the local replica; see `LeaseKeeper._await_replica`.
+        self.is_lagging = False
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
