@@ -71,7 +71,7 @@ class Setup:
         kept_mib: ``keepBytes``, or ``historySize`` for objects.
         state_mib: The size of the state.
         apply_speed: The rate at which peers apply entries, as a multiple of the write rate.
-        link_speed: The rate at which a peer sends to each of two others, as a multiple of the write rate.
+        link_speed: The rate at which a peer sends to each of the others, as a multiple of the write rate.
         snapshot_s: The seconds that it takes to write a snapshot.
     """
 
@@ -127,7 +127,9 @@ class Service(SimulatedCluster):
         peer = super().add(peer_id, members)
         peer.settings = replace(peer.settings, data=DataSettings("/data", compact=self._compact_settings()))
         peer.disk.capacity = self.disk_size()
-        self.network.bandwidth[peer_id] = 2 * self.setup.link_speed * WRITE_RATE
+        # All receivers share a sender's bandwidth.
+        for sender_id in self.peers:
+            self.network.bandwidth[sender_id] = (len(self.peers) - 1) * self.setup.link_speed * WRITE_RATE
         return peer
 
     def disk_size(self) -> int:
