@@ -405,6 +405,30 @@ def test_repeated_attempts_of_a_lagging_process_do_not_block_a_lock(
         scenario.cluster.run_until(lambda: lock.is_held, 1.0 if timeout is None else 0.05)
 
 
+def test_lock_is_acquired_despite_a_lag_below_its_timeout() -> None:
+    """After a timeout, one attempt pays for the lag twice: for a refresh, and for its request."""
+    scenario = Scenario("observer")
+    ReplicaLag(scenario.app).seconds = 0.3
+    caller = scenario.app.caller
+    locks = [LockBase(caller._channel, caller._lock_terms("job", 2.0, timeout, "label")) for timeout in (0.1, 0.5, 0.5)]
+
+    async def keep_writing(app: Application) -> None:
+        while True:
+            await app.caller._grant_lease(1.0)
+            await app.process.sleep(0.05)
+
+    async def keep_trying(_: Application) -> None:
+        for lock in locks:
+            with contextlib.suppress(RequestTimeoutError):
+                await lock._enter()
+                return
+
+    with contextlib.closing(scenario.applications):
+        scenario.applications.start_remote("client", scenario.leader).spawn(keep_writing)
+        scenario.app.spawn(keep_trying)
+        scenario.cluster.run_until(lambda: any(lock.is_held for lock in locks), 3.0)
+
+
 def test_leadership_settles_although_each_version_has_a_command_of_its_own() -> None:
     cluster = SimulatedCluster(3)
     with contextlib.closing(Applications(cluster, [])) as applications:

@@ -128,6 +128,8 @@ class LeaseKeeper:
         self._is_opening = False
         # Whether the cluster may have granted the lease, so that it needs a release.
         self._may_exist = False
+        # Whether `_await_replica` has succeeded. That wait may have used up the timeout, which then proves no stall.
+        self._has_caught_up = False
         self._is_acquired = False
         # Whether the session's thread has handled `stop`.
         self._is_stopped = False
@@ -290,7 +292,7 @@ class LeaseKeeper:
         # In that case, `_open` calls this method again once the request has ended.
         if not self._is_opening:
             self._session.spawn(self._release(), is_urgent=True)
-        elif self._session.is_waiting:
+        elif self._session.is_waiting and not self._has_caught_up:
             self._session.is_lagging = True
 
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
@@ -321,6 +323,7 @@ class LeaseKeeper:
             yield self._driver.now() + _RETRY_DELAY
         else:
             self._session.is_lagging = False
+            self._has_caught_up = True
 
     def _open(self) -> Routine[None]:
         """Request the lease. Then start renewing it and, if someone else holds the lock, watching the queue."""
