@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent import futures
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -58,6 +58,7 @@ class PeerResponse:
         status: See docs/monitoring.md, "Status". Empty after an error, and for a zmq-raft peer.
         ahead_s: The seconds by which the peer's wall clock is ahead of the local clock, or negative if it is behind. 0
             if the round-trip time can explain the difference.
+        reported_id: The ID that the responding peer has stated. None without a response, and for a zmq-raft peer.
     """
 
     id: str
@@ -68,6 +69,25 @@ class PeerResponse:
     problem: str | None = None
     status: Mapping[str, Any] = field(default_factory=dict)
     ahead_s: float = 0.0
+    reported_id: str | None = None
+
+    def is_from_other_peer(self, peer_id: str) -> bool:
+        """Return whether the response carries an ID other than ``peer_id``. That of a zmq-raft peer carries none."""
+        return self.reported_id not in (None, peer_id)
+
+    def for_peer(self, peer_id: str) -> PeerResponse:
+        """Return what this response says about the peer that was expected at its URL.
+
+        An address can outlive its member, as when a wiped host returns under a new ID. So a response that carries
+        another ID counts as an error.
+
+        Returns:
+            A response whose `id` is ``peer_id``.
+        """
+        if self.is_from_other_peer(peer_id):
+            error = f"its address leads to {self.reported_id}"
+            return PeerResponse(peer_id, self.url, error=error, reported_id=self.reported_id)
+        return replace(self, id=peer_id)
 
     @property
     def cluster_id(self) -> str | None:
@@ -137,10 +157,12 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
             # The peer has read its clock at some time between the request and the response. So only a reading after
             # `received_at` or before `sent_at` shows an offset.
             ahead_s = max(clock - received_at, 0.0) + min(clock - sent_at, 0.0)
+            reported_id = status.get("id")
+            identified = PeerResponse(reported_id or address, url, reported_id=reported_id)
             if "repair" in status:
-                return PeerResponse(address, url, error=REPAIRING, problem=status["repair"])
+                return replace(identified, error=REPAIRING, problem=status["repair"])
             log = client.request_log_info()
-            return PeerResponse(status.get("id", address), url, config, log, status=status, ahead_s=ahead_s)
+            return replace(identified, config=config, log=log, status=status, ahead_s=ahead_s)
         except RequestTimeoutError as error:
             return PeerResponse(address, url, error=NO_RESPONSE, problem=error.problem)
         except RequestError as error:

@@ -230,8 +230,8 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
     for peer_id, url in change.added:
         address = _address(url)
         response = responses[url]
-        # zmq-raft peers report no status. Their ID defaults to their URL.
-        ids[url] = response.status.get("id", peer_id)
+        # zmq-raft peers report no ID. It defaults to their URL.
+        ids[url] = response.reported_id or peer_id
         if url in unnamed and response.config is None:
             raise ConfigurationError(f"{address}: {response.error}; start the new peer first, or add /ID to its URL")
         if url not in unnamed and ids[url] != peer_id:
@@ -278,10 +278,15 @@ def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -
         # A zmqraft leader, which has a status, waits for new peers itself. With keys, they can copy nothing earlier.
         leader_waits = any(each.status and each.config and each.config.is_leader for each in responses.values())
         log_to_reach = None if leader_waits else leader_log
+        by_id = {peer_id: responses[url].for_peer(peer_id) for peer_id, url in peers.items()}
+        leader = by_id.get(leader_log.leader_id or "")
+        cluster_id = None if leader is None else leader.cluster_id
         problems = {}
         for peer_id, url in peers.items():
-            is_joining = (peer_id, url) in change.added
-            problems[peer_id] = _problem(responses[url], is_joining, log_to_reach)
+            if (peer_id, url) in change.added:
+                problems[peer_id] = _new_member_problem(by_id[peer_id], log_to_reach)
+            else:
+                problems[peer_id] = _member_problem(by_id[peer_id], cluster_id)
         return problems
 
     problems = query([*peers], min(_PROBE_TIMEOUT_S, cluster.timeout))
@@ -294,12 +299,17 @@ def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -
     return problems
 
 
-def _problem(response: PeerResponse, is_joining: bool, leader_log: LogInfo | None) -> str:
-    """Return why a peer is unavailable, or "" if it is available. Without ``leader_log``, its lag is ignored."""
+def _member_problem(response: PeerResponse, cluster_id: str | None) -> str:
+    """Return why a member is unavailable, or "" if it is available. ``cluster_id`` is the leader's, if known."""
+    if cluster_id and response.cluster_id and response.cluster_id != cluster_id:
+        return "belongs to another cluster"
+    return response.error
+
+
+def _new_member_problem(response: PeerResponse, leader_log: LogInfo | None) -> str:
+    """Return why a new member is unavailable, or "" if it is available. Without ``leader_log``, its lag is ignored."""
     if response.config is None or response.log is None:
         return response.error
-    if not is_joining:
-        return response.error  # Only a new member's log is checked.
     if response.config.is_leader:
         return LEADS_OTHER_CLUSTER
     if leader_log is None:

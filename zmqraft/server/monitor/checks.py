@@ -522,7 +522,15 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.peers:
         if peer.config is not None or peer.id not in expected:
             continue
-        if peer.error == REPAIRING:
+        if peer.is_from_other_peer(peer.id):
+            yield Finding(
+                "other peer",
+                (peer.id,),
+                f"{peer.id} is missing: its address, {split_key(peer.url)[0]}, leads to {peer.reported_id}.",
+                f"Check the address, and the ID that the peer there was started with. Only if {peer.id} is permanently "
+                f"lost, run: zmqraft member remove {cluster.option} {peer.id}",
+            )
+        elif peer.error == REPAIRING:
             yield Finding(
                 "repairing",
                 (peer.id,),

@@ -167,17 +167,19 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
     def name_of(peer: PeerResponse) -> str:
         """Return the ID of a peer, or its address if it is in another cluster and has the ID of a member."""
         is_namesake = peer.cluster_id not in (None, cluster_id) and peer.id in members
-        if peer.url in ids:
+        if peer.url in ids and not peer.is_from_other_peer(ids[peer.url]):
             return ids[peer.url]
         return split_key(peer.url)[0] if is_namesake else peer.id
 
     found = {name_of(peer) for peer in responses if peer.config}
     remaining_urls = [url for name, url in members.items() if name not in found and url not in urls]
     responses += query_all(remaining_urls, query)
+    # A response at the address of another peer tells something about both.
+    named = [replace(peer, id=name_of(peer)) for peer in responses]
+    expected = [peer.for_peer(ids[peer.url]) for peer in responses if peer.url in ids]
     # A peer can have several URLs, such as an outdated one in a file. Sort the successful responses last, so that
     # they overwrite the failed ones.
-    responses.sort(key=lambda peer: peer.config is not None)
-    peers = {name_of(peer): peer for peer in responses}
+    peers = {peer.id: peer for peer in sorted(named + expected, key=lambda peer: peer.config is not None)}
     if not members:
         # No peer has responded. Presume that the known peers are the members, or else the queried peers.
         members = dict(known) or {name: peer.url for name, peer in peers.items()}
@@ -186,7 +188,7 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
         # A configuration file may still list a peer that was removed and stopped. Leave such a peer out.
         is_removed = name in known and name not in members
         if peers[name].config or not is_removed:
-            listed.append(replace(peers[name], id=name))
+            listed.append(peers[name])
     return Cluster(listed, members, cluster_id, started_at)
 
 
