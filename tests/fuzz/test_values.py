@@ -27,6 +27,7 @@ import pytest
 from support import values
 from support.builds import BUILDS
 from support.fuzzing import check_cost, fuzz, mutated
+from zmqraft.cli.output import portable
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store.codec import Codec, inspect, layout
 from zmqraft.replicated.store.codec.registry import Registry
@@ -98,7 +99,7 @@ def outcome(codec: Codec, data: bytes) -> object:
         with pytest.raises(DecodeError):
             codec.decode(data, is_frozen=True)
         return str(error)
-    json.dumps(inspect(data), allow_nan=False)
+    json.dumps(portable(inspect(data)), allow_nan=False)
     again = scope.encode(value)
     assert codec.encode(codec.decode(again)) == codec.encode(codec.decode(data, is_frozen=True))
     return again
@@ -116,7 +117,7 @@ def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> N
             check_decoding_cost(codec, data)
         assert len({outcome(codec, data) for codec in codecs}) == 1
         with suppress(DecodeError):
-            json.dumps(inspect(data), allow_nan=False)
+            json.dumps(portable(inspect(data)), allow_nan=False)
 
     assert fuzz(seed, fuzz_seconds, draw, check)
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
 
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options
-from zmqraft.cli.output import Output, encode_data
+from zmqraft.cli.output import Output, encode_data, to_json
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.config.settings import Settings
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.catalog import codec_for
+from zmqraft.replicated.store.codec import Codec, inspect
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 
 #: The exit status if a key does not exist, or does not have the expected revision.
@@ -75,7 +77,7 @@ def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
         return _STATUS_NO_MATCH
     output = Output()
     if as_json:
-        output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})
+        output.json({"key": key, "revision": revision, **_json_fields(value)})
     else:
         output.line(_as_bytes(value))
     return 0
@@ -160,7 +162,7 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
             items, start, _ = client.query(KeyValue.scan, prefix, start=start)
             for key, value, revision in items:
                 if as_json:
-                    output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})
+                    output.json({"key": key, "revision": revision, **_json_fields(value)})
                 else:
                     output.line(_as_bytes(key) + b"\t" + _as_bytes(value))
 
@@ -182,15 +184,15 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
         # A watch waits forever for an unreachable cluster. So first make a query, which times out.
         client.query(KeyValue.get, "")
         for number, change in enumerate(KeyValue.watch(client, prefix), start=1):
-            value = None if change.value is None else _as_bytes(change.value)
+            value = change.value
             if as_json:
                 record = {"key": change.key, "revision": change.mod_revision}
-                content = {"deleted": True} if value is None else encode_data(value)
+                content = {"deleted": True} if value is None else _json_fields(value)
                 output.json({**record, **content})
             else:
                 fields = [b"%d" % change.mod_revision, _as_bytes(change.key)]
                 if value is not None:
-                    fields.append(value)
+                    fields.append(_as_bytes(value))
                 output.line(b"\t".join(fields))
             output.flush()
             if number == count:
@@ -245,5 +247,24 @@ def _as_text(data: bytes) -> str | bytes:
 
 
 def _as_bytes(value: Any) -> bytes:
-    """Format a key or value for output. Applications can store types other than ``str`` and ``bytes``."""
-    return value if isinstance(value, bytes) else str(value).encode(errors="backslashreplace")
+    """Format a key or value for output. Applications can store other types than text and bytes, which become JSON."""
+    if isinstance(value, bytes):
+        return value
+    rendered = _render(value)
+    text = rendered if isinstance(rendered, str) else to_json(rendered)
+    return text.encode(errors="backslashreplace")
+
+
+def _json_fields(value: Any) -> Mapping[str, Any]:
+    """Return the fields of a value for ``--json``."""
+    return encode_data(value) if isinstance(value, bytes) else {"data": _render(value)}
+
+
+def _render(value: Any) -> Any:
+    """Convert a value as ``zmqraft state`` does."""
+    return inspect(_codec().encode(value))
+
+
+@functools.cache
+def _codec() -> Codec:
+    return codec_for([KeyValue], types=())

@@ -34,6 +34,8 @@ _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asct
 _TABLE_WIDTH_MAX = 10_000
 #: The maximum nesting of lists and maps in `to_json_value`.
 _DEPTH_MAX = 100
+#: The largest integer that jq and JavaScript, which parse every number as a float, read exactly.
+_INTEGER_MAX = 2**53 - 1
 
 
 @contextlib.contextmanager
@@ -76,8 +78,8 @@ class Output:
         self.write(data if data.endswith(b"\n") else data + b"\n")
 
     def json(self, record: Mapping[str, Any]) -> None:
-        """Write one line of JSON."""
-        self.line(to_json(record))
+        """Write one line of JSON, in the form of `portable`."""
+        self.line(to_json(portable(record)))
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.
@@ -116,10 +118,25 @@ def _literal(text: str) -> Text:
 
 
 def to_json(value: object) -> str:
-    """Return one line of JSON, with readable non-ASCII text."""
-    text = json.dumps(value, ensure_ascii=False)
+    """Return one line of JSON for people to read: non-ASCII text is not escaped, and bytes are shown as in Python."""
+    text = json.dumps(value, ensure_ascii=False, default=repr)
     # Escape lone surrogates, which UTF-8 cannot encode.
     return text.encode(errors="backslashreplace").decode()
+
+
+def portable(value: object) -> Any:
+    """Return a value in a form that every JSON parser reads exactly.
+
+    An integer that a float cannot hold becomes a string, like the ids of timers and jobs. Bytes and floats that are
+    not finite are converted by `to_json_value`.
+    """
+    if isinstance(value, int) and abs(value) > _INTEGER_MAX:
+        return str(value)
+    if isinstance(value, Mapping):
+        return {key: portable(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [portable(item) for item in value]
+    return to_json_value(value)
 
 
 def is_terminal() -> bool:

@@ -124,7 +124,7 @@ def locate(spaces: Mapping[str, Space], name: str, key: bytes) -> dict[str, Any]
 def _render_key(key: object) -> Any:
     if isinstance(key, tuple):
         return [_render_key(element) for element in key]
-    if key is None or isinstance(key, int | str):
+    if key is None or isinstance(key, int | str | bytes):
         return key
     return str(key)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import logging
+import math
 import sys
 
 import pytest
@@ -32,6 +33,15 @@ def test_only_piped_bytes_keep_control_characters(is_terminal: bool, monkeypatch
     assert record.decode().isprintable()
     assert json.loads(record) == {"key": HOSTILE}
     assert rf"{ESCAPED}\nforged" in table.decode()
+
+
+def test_json_is_exact_in_every_parser(capsys: pytest.CaptureFixture[str]) -> None:
+    safe = 2**53 - 1
+    Output().json({"numbers": (safe, -safe, safe + 1, -safe - 1), "nested": [{"bytes": b"a", "float": math.nan}]})
+    assert json.loads(capsys.readouterr().out) == {
+        "numbers": [safe, -safe, "9007199254740992", "-9007199254740992"],
+        "nested": [{"bytes": {"$base64": "YQ=="}, "float": {"$float": "nan"}}],
+    }
 
 
 def test_messages_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:

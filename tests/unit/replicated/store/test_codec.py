@@ -37,6 +37,7 @@ from support import values
 from support.builds import BUILDS
 from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slotted, codec_module, describe, examples
 from zmqraft import errors
+from zmqraft.cli.output import portable
 from zmqraft.errors import CommandError, DecodeError
 from zmqraft.replicated.store.codec import Codec, Versioning, inspect
 from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ITEMS_MAX, SIZE_MAX
@@ -68,7 +69,7 @@ def check_round_trip(codec: Codec, value: Any) -> bytes:
     assert describe(codec.decode(data)) == describe(frozen) == describe(value)
     assert codec.encode(frozen) == data
     assert scope.encode(scope.decode(data), data) is data
-    json.dumps(inspect(data), allow_nan=False)
+    json.dumps(portable(inspect(data)), allow_nan=False)
     return data
 
 
@@ -208,14 +209,14 @@ def test_threads_share_a_codec(codec: Codec) -> None:
 
 
 def test_inspect_needs_no_classes(codec: Codec) -> None:
-    value = {1: Box(UUID(int=1)), 2: [Color.RED, deque([b"a"]), OpenModel(x=1), {(1,): float("nan")}]}
+    value = {1: Box(UUID(int=1)), 2: [Color.RED, deque([b"a"]), OpenModel(x=1), {(1,): float("inf")}]}
     assert inspect(codec.encode(value)) == {
         "1": {"__class__": "Box", "content": "00000000-0000-0000-0000-000000000001", "tags": []},
         "2": [
             "Color.RED",
-            ["b'a'"],
+            [b"a"],
             {"__class__": "OpenModel", "content": None, "x": 1, "_note": "none"},
-            [[[1], "nan"]],
+            [[[1], float("inf")]],
         ],
     }
     assert json.dumps(inspect(codec.encode(10**300)))
