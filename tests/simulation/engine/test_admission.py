@@ -152,6 +152,22 @@ class TestBootstrap:
 
 
 class TestJoining:
+    def test_only_a_member_warns_that_it_has_rejoined(self, caplog: pytest.LogCaptureFixture) -> None:
+        """Its volume may only be missing. The admission is too fast for the periodic warning."""
+        cluster = empty_cluster(4)
+        for peer in cluster.peers.values():
+            peer.configured = list("123")
+        cluster.start()
+        cluster.commit(b"first")
+        cluster.run(1.0)
+        assert admission_state(cluster.peers["4"]) is None
+        assert "without data" not in caplog.text
+        restart(cluster.peers["3"], wiped=True)
+        cluster.run(2.5)
+        (record,) = (record for record in caplog.records if "has rejoined" in record.message)
+        assert record.levelname == "WARNING"
+        assert record.message.startswith("3 is a member, but has started without data, and has rejoined")
+
     def test_acknowledged_write_survives_disk_wipe(self) -> None:
         cluster, (a, b, c) = running()
         cluster.crash(c.id)

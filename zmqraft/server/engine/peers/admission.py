@@ -265,7 +265,15 @@ class Admission:
         self._record = replace(
             self._record, is_admitted=True, founders=grant.founders, restore="waiting" if grant.is_restoring else None
         )
-        logger.info("%s: admitted %s", self._raft.id, "as an initial member" if grant.founders else "after catching up")
+        peer_id = self._raft.id
+        logger.info("%s: admitted %s", peer_id, "as an initial member" if grant.founders else "after catching up")
+        if peer_id in grant.configuration and not grant.founders:
+            logger.warning(
+                "%s is a member, but has started without data, and has rejoined with a copy of the leader's. That is "
+                "normal for a new disk. If its old data still exists, as on a volume that was not mounted, never start "
+                "it with that data again: it would forget the writes that it acknowledges from now on",
+                peer_id,
+            )
 
     # --- restore ------------------------------------------------------------------------------------------------------
 
