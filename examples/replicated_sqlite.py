@@ -50,7 +50,7 @@ from subprocess import PIPE, Popen
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from zmqraft import CommandError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftClient
+from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftClient
 from zmqraft.protocol import EntryBatch
 
 CHECKSUM = b"checksum"
@@ -166,6 +166,14 @@ def checksum(connection: sqlite3.Connection) -> bytes:
     return digest.hexdigest().encode()
 
 
+def has_unreplicated_tables(connection: sqlite3.Connection) -> bool:
+    """Return whether the database has content although no entry was applied to it."""
+    names = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
+    if "raft_progress" in names and connection.execute("SELECT last_applied FROM raft_progress").fetchall() != [(0,)]:
+        return False
+    return bool(names - {"raft_progress"})
+
+
 def refuse(*_: object) -> None:
     raise NotImplementedError
 
@@ -178,6 +186,12 @@ class Database(StateMachineBase):
         shutil.rmtree(self.scratch, ignore_errors=True)  # left over from a crash
         self.scratch.mkdir(parents=True)
         self.writer = self.connect()
+        if has_unreplicated_tables(self.writer):
+            self.writer.close()
+            raise ConfigurationError(
+                f"{self.path} has tables that are not in the log, so a peer with a new disk would lack them. Move "
+                "the file away, start the cluster, and import a dump with: python replicated_sqlite.py load CONFIG DUMP"
+            )
         self.writer.execute("PRAGMA journal_mode = WAL")  # so that a snapshot does not block updates
         self.writer.execute("PRAGMA journal_size_limit = 16000000")  # frees the space that a restore has used
         # A large statement needs temporary files, and /tmp may be read-only. This applies to the whole process.

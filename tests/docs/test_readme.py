@@ -8,6 +8,7 @@ import re
 import shlex
 import sqlite3
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -108,6 +109,9 @@ def test_readme_plain_log(pages: Pages) -> None:
 def test_readme_state_machine(pages: Pages) -> None:
     _, _, program = blocks(pages.read("README.md"), "python")
     assert pages.run(f"{sys.executable} -W error -", input=program) == "b'1'\nb'2'\nb'2'\n"
+    invalid = 'try:\n    peer.apply(b"two words")\nexcept CommandError as error:\n    print(error, peer.apply(b"tea"))'
+    output = pages.run(f"{sys.executable} -W error -", input=program + textwrap.indent(invalid, "    "))
+    assert output.endswith("expected a single word b'5'\n")
 
 
 @pytest.mark.quick

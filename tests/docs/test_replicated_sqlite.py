@@ -24,7 +24,7 @@ from support.missing import linux_only
 from support.process import PYTHON, ZMQRAFT, Process, run_checked, run_process, run_python
 from support.process_cluster import ProcessCluster
 from zmqraft.client import ZmqRaftClient
-from zmqraft.errors import CommandError
+from zmqraft.errors import CommandError, ConfigurationError
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.log_index import BatchBuilder
 from zmqraft.testing import check_state_machine
@@ -118,6 +118,23 @@ def database(tmp_path: Path) -> Iterator[Any]:
     with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path))) as opened:
         apply(opened, *SCHEMA)
         yield opened
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("was_opened", [False, True])
+def test_refuses_a_database_that_it_has_not_filled(tmp_path: Path, was_opened: bool) -> None:
+    """The rows would be in no log, so a peer with a new disk would lack them."""
+    settings = sqlite_peer.settings_in(tmp_path)
+    path = settings.data.directory / "sqlite" / "database.sqlite"
+    path.parent.mkdir(parents=True)
+    if was_opened:
+        Database(settings).close()
+    with contextlib.closing(sqlite3.connect(path)) as seeded:
+        seeded.execute("CREATE TABLE users (name)")
+    content = path.read_bytes()
+    with pytest.raises(ConfigurationError, match=r"database.sqlite has tables that.*replicated_sqlite.py load"):
+        Database(settings)
+    assert path.read_bytes() == content
 
 
 def test_ordinary_sql(database: Any) -> None:
