@@ -1,4 +1,4 @@
-"""Reads the signatures and annotations of application code.
+"""Reads the signatures and annotations of application code, and names our own functions in Python's errors.
 
 Since Python 3.14, annotations are evaluated when they are read. They may name a class that is defined later, or only
 under ``TYPE_CHECKING``, and then `inspect` raises NameError by default.
@@ -9,10 +9,12 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, ForwardRef
+from typing import Any, ForwardRef, TypeVar
 
 if sys.version_info >= (3, 14):
     import annotationlib
+
+_Class = TypeVar("_Class", bound=type)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -40,3 +42,22 @@ def parts_of(reference: ForwardRef) -> list[Any]:
     """
     values = getattr(reference, "__extra_names__", None) or {}
     return [reference.__forward_arg__, *values.values()]
+
+
+def constructors_of(public_name: str | None) -> Callable[[_Class], _Class]:
+    """Return a decorator for a base class whose constructors are called through a public subclass.
+
+    After a wrong argument, Python names the class that defines the function, which no user has heard of. With this
+    decorator, it uses ``public_name``. Pass None if there are several such subclasses, so that it names no class.
+    """
+
+    def rename(cls: _Class) -> _Class:
+        prefix = "" if public_name is None else f"{public_name}."
+        for name, member in vars(cls).items():
+            if isinstance(member, classmethod):
+                member.__func__.__qualname__ = prefix + name
+            elif name == "__init__":
+                member.__qualname__ = prefix + name
+        return cls
+
+    return rename

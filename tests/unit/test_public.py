@@ -55,6 +55,23 @@ def without_docstrings(module: ModuleType, names: list[str]) -> list[str]:
     return missing
 
 
+@pytest.mark.parametrize("module", ["zmqraft", "zmqraft.asyncio"])
+@pytest.mark.parametrize("name", ["Peer", "Observer", "Client", "ZmqRaft"])
+def test_unknown_keyword_blames_the_public_class(module: str, name: str) -> None:
+    cls = getattr(importlib.import_module(module), name)
+    for constructor in (cls, cls.from_config, cls.from_env):
+        with pytest.raises(TypeError, match=rf"^{name}\.\w+\(\) got an unexpected keyword argument 'typo'"):
+            constructor(typo=1)
+
+
+@pytest.mark.parametrize("name", ["ZmqRaftClient", "ZmqRaftProducer", "ZmqRaftSubscriber"])
+def test_missing_argument_blames_no_base_class(name: str) -> None:
+    cls = getattr(zmqraft, name)
+    for constructor in (cls, cls.from_config):
+        with pytest.raises(TypeError, match=rf"^({name}\.)?\w+\(\) missing 1 required"):
+            constructor()
+
+
 def test_version_matches_distribution() -> None:
     """Only an installed zmqraft has metadata to compare with. A checkout has none."""
     try:

@@ -15,6 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
+from zmqraft._introspection import constructors_of
 from zmqraft._process import wait_in_steps
 from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import ClientOptions, parse_spares, parse_urls
@@ -66,6 +67,7 @@ _Peer = TypeVar("_Peer", bound="PeerBase")
 _REFRESH_CALL: Final = builtin_invocation(name="", arguments=b"")
 
 
+@constructors_of("Peer")
 class PeerBase(CallerBase):
     """Base class of the blocking and asyncio `Peer`."""
 
@@ -406,6 +408,7 @@ class RevisionIterator:
             del channel.watchers[wake_up]
 
 
+@constructors_of("Observer")
 class ObserverBase(PeerBase):
     """Base class of the blocking and asyncio `Observer`."""
 

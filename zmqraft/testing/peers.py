@@ -19,6 +19,7 @@ from datetime import timedelta
 from typing import Any, Final, NoReturn, TypeVar
 
 from zmqraft import asyncio as aio
+from zmqraft._introspection import constructors_of
 from zmqraft.client.arguments import ClientOptions, as_seconds
 from zmqraft.client.io.waiting import run
 from zmqraft.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
@@ -87,6 +88,7 @@ class _FrozenPlatform(RealNodePlatform):
         return True
 
 
+@constructors_of("MemoryPeer")
 class _MemoryPeerBase(PeerBase):
     """Base class of `MemoryPeer` and `AsyncMemoryPeer`."""
 

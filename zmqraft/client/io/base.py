@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Generic, Literal, Self, TypeVar, Unpack, cast
 
+from zmqraft._introspection import constructors_of
 from zmqraft.api.ready_emitter import check_listener
 from zmqraft.client.arguments import (
     ClientKeywords,
@@ -115,6 +116,7 @@ def check_member(peer_id: str, members: Mapping[str, str]) -> None:
         raise ConfigurationError(f"{peer_id!r} is not a member; the members are {', '.join(members)}")
 
 
+@constructors_of(None)
 class LogClientBase:
     """Base class of all log clients. It owns a session and its driver.
 
@@ -277,6 +279,7 @@ class LogClientBase:
         return f"<{type(self).__name__} {state}>"
 
 
+@constructors_of(None)
 class ClusterConstructors:
     """The alternative constructors of clients, producers and subscribers."""
 
@@ -427,6 +430,7 @@ class _Subscriber(LogClientBase):
             raise StopAsyncIteration from None
 
 
+@constructors_of("ZmqRaftSubscriber")
 class SubscriberBase(_Subscriber, Generic[ChunkT]):
     """Base class of the blocking and asyncio `ZmqRaftSubscriber`."""
 
@@ -529,6 +533,7 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
             raise
 
 
+@constructors_of("ZmqRaftPeerSub")
 class PeerSubBase(_Subscriber):
     """Base class of the blocking and asyncio `ZmqRaftPeerSub`."""
 

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, Unpack
 
+from zmqraft._introspection import constructors_of
 from zmqraft._logging import get_logger
 from zmqraft._process import AFTER_FORK, HANDLER_WAIT_S, check_interpreter, check_process, in_signal_handler
 from zmqraft.client.arguments import ClientKeywords, ClientOptions, Urls, check_timeout
@@ -338,6 +339,7 @@ def _wake(waiters: Waiters, numbers: Sequence[int]) -> None:
             signal.set()
 
 
+@constructors_of("ZmqRaftProducer")
 class ProducerBase(ClusterConstructors, ABC):
     """Base class of the blocking and asyncio `ZmqRaftProducer`."""
 
