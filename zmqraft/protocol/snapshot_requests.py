@@ -6,6 +6,7 @@ SnapshotRequests in docs/protocol.md, "Extension messages".
 
 from __future__ import annotations
 
+import bisect
 from typing import Final
 
 from zmqraft.constants import INTEGER_MAX, REQUEST_ID_SIZE
@@ -38,6 +39,11 @@ class RequestIdPages:
         self.expired_until = 0
         self._pages: list[bytes] = []
 
+    @property
+    def last_index(self) -> int:
+        """The index up to which the ids are complete."""
+        return max(self.next_index - 1, self.snapshot_index or 0)
+
     def add(self, snapshot_index: int, expired_until: int, page: bytes) -> None:
         """Add the response to a request for `next_index`, or raise RemoteProtocolError if it is malformed."""
         if len(page) % RECORD_SIZE:
@@ -58,3 +64,20 @@ class RequestIdPages:
     def packed(self) -> bytes:
         """Return the ids as `SnapshotContext.request_ids`."""
         return b"".join(self._pages)
+
+    def packed_up_to(self, index: int) -> bytes:
+        """Like `packed`, but for a snapshot at ``index``, which may be older than that of the source."""
+        records = self.packed()
+
+        def indexes_at(offset: int) -> range:
+            return _indexes_of(records[offset : offset + RECORD_SIZE])
+
+        offsets = range(0, len(records), RECORD_SIZE)
+        count = bisect.bisect_right(offsets, index, key=lambda offset: indexes_at(offset).start)
+        if count == 0:
+            return b""
+        # The snapshot may end within a batch, whose record ends with the number of ids after the first.
+        last_offset = offsets[count - 1]
+        indexes = indexes_at(last_offset)
+        further_count = min(indexes[-1], index) - indexes.start
+        return records[: last_offset + RECORD_SIZE - 1] + bytes((further_count,))

@@ -18,14 +18,19 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
 from support.local_cluster import SECRET, SteadyCluster, steady, transfer_leadership, wait_for
+from support.missing import linux_only
 from support.sqlite_stores import SqliteLogWithSnapshots, open_log
+from support.tcp_proxy import Links
 from support.writers import commit_all
-from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft
+from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft, ZmqRaftProducer
 from zmqraft.api import LogStore, SnapshotBase
 from zmqraft.backup import download
+from zmqraft.backup.file import Backup
+from zmqraft.client.session.session import ClientSession
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import CorruptionError, PeerFailedError
-from zmqraft.protocol import EntryBatch
+from zmqraft.protocol import EntryBatch, new_request_id
+from zmqraft.protocol.snapshot_requests import RECORD_SIZE
 from zmqraft.server import CompactSettings, build_peer
 from zmqraft.server.monitor.metrics import PeerCollector
 from zmqraft.server.offline.compact import compact_offline
@@ -310,6 +315,27 @@ def test_overtaken_backup_says_what_to_do(tmp_path: Path, machine: type[Count] |
         new.run(f"restore --copy {backups}/overtaken a")
         new.start()
         assert new.client().apply(b"count") == b"20"
+
+
+@linux_only("TCP_INFO")
+def test_page_of_request_ids_outlasts_the_timeout_while_it_arrives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With the address that the peer advertises, a client could bypass the slow link.
+    monkeypatch.setattr(ClientSession, "learn", lambda *_: None)
+    with Retaining(tmp_path, "a", Count) as cluster, Links() as links:
+        cluster.start()
+        with ZmqRaftProducer.from_config(cluster.config) as producer:
+            for _ in range(45_000):  # Their ids fill most of a page.
+                producer.send(b"count", request_id=new_request_id())
+        cluster.compact()
+        cluster.write(20)
+        wait_for(lambda: first_index(cluster.peers["a"]) > 45_000, "the compaction")
+        link = links.open(int(cluster.settings["a"].url.rpartition(":")[2]))
+        link.chunk_delay_s = 0.3
+        cluster.run(f"backup {tmp_path}/backup -u 127.0.0.1:{link.port} --timeout 3")
+    with (tmp_path / "backup").open("rb") as file:
+        assert len(Backup(file, "backup").snapshot.request_ids) >= 45_000 * RECORD_SIZE
 
 
 @pytest.mark.parametrize("count", [3, 15])

@@ -13,7 +13,7 @@ from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
 from zmqraft.backup.download import _request_head
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
 from zmqraft.protocol import Protocols, new_request_id
-from zmqraft.protocol.snapshot_requests import RECORD_SIZE
+from zmqraft.protocol.snapshot_requests import RECORD_SIZE, RequestIdPages
 from zmqraft.server.engine.clients import backpressure, requests
 from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
@@ -317,11 +317,16 @@ def test_learner_copies_all_pages(cluster: VirtualCluster, source: Peer, compact
     assert (new.log.requests_expired_until, new.log.packed_requests(index)) == (1, source.log.packed_requests(index))
 
 
-def test_backup_copies_all_pages(cluster: VirtualCluster, source: Peer) -> None:
+@pytest.mark.parametrize("compacts", [False, True], ids=["one snapshot", "newer snapshot"])
+def test_backup_copies_all_pages(cluster: VirtualCluster, source: Peer, compacts: bool) -> None:
+    chunk = mock.Mock(index=source.log.snapshot.index)
+    request_ids = source.log.snapshot.context.request_ids
+    if compacts:
+        source.compact(cluster.commit(b"later"))
     client = mock.Mock()
-    client.request.side_effect = lambda _, first_index: ask_for_ids(cluster, first_index)
-    head = _request_head(client, mock.Mock(index=source.log.snapshot.index))
-    assert (head.requests_expired_until, head.request_ids) == (0, source.log.snapshot.context.request_ids)
+    client.request.side_effect = lambda _, first_index, timeout: ask_for_ids(cluster, first_index)
+    head = _request_head(client, chunk, RequestIdPages(), mock.Mock())
+    assert (head.requests_expired_until, head.request_ids) == (0, request_ids)
     assert client.request.call_count == 5
 
 

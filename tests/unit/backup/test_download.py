@@ -10,12 +10,13 @@ import pytest
 
 from support.backups import scripted_leader
 from support.session_driver import entry_frames
+from zmqraft.backup import download as module
 from zmqraft.backup.download import Head, download
 from zmqraft.backup.file import Backup
 from zmqraft.backup.restore import restored_data
 from zmqraft.constants import DISCARD_MARKER
-from zmqraft.errors import ZmqRaftError
-from zmqraft.protocol import EntryBatch
+from zmqraft.errors import RequestTimeoutError, ZmqRaftError
+from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
 URL = "tcp://10.0.0.1:8047"
@@ -79,6 +80,66 @@ def test_reports_fewer_entries_than_promised() -> None:
         downloaded(discarded, keepBytes=kept.size + 1)
     with pytest.warns(UserWarning, match=f"only {kept.size} bytes"):
         downloaded([*snapshot(3), kept], keepBytes=kept.size + 1)
+
+
+def id_record(first_index: int, count: int = 1) -> bytes:
+    return b"request id" + bytes((first_index, 0)) + first_index.to_bytes(7, "little") + bytes((count - 1,))
+
+
+def downloaded_with_pages(items: list[EntriesItem], pages: list[object], *, is_receiving: bool = False) -> Backup:
+    """Back up a log that ends with entry 9. Each page is an error, or a first index and the response to it."""
+    remaining = iter(pages)
+
+    def respond(protocol: object, first_index: int = 0, **_: object) -> object:
+        if protocol is Protocols.PEER_STATUS:
+            return ({"hasObjects": False},)
+        page = next(remaining)
+        if isinstance(page, Exception):
+            raise page
+        assert first_index == page[0]
+        return (*page[1:], ())
+
+    file = io.BytesIO()
+    with scripted_leader([("a", URL)], 9, items, []) as cluster:
+        cluster.timeout = 1.0
+        module.ZmqRaftClient().__enter__().request.side_effect = respond
+        module._BackupSubscriber().__enter__().is_receiving = is_receiving
+        download(cluster, file)
+    return Backup(file, "backup")
+
+
+@pytest.mark.parametrize(("second", "kept"), [((2, 3), 3), ((2, 6), 3), ((4, 2), 1), ((5, 1), 0)])
+def test_compaction_between_pages_of_request_ids_needs_no_restart(second: tuple[int, int], kept: int) -> None:
+    pages = [(1, 4, 1000, id_record(1)), (2, 20, 1001, id_record(*second) + id_record(8))]
+    head = downloaded_with_pages([*snapshot(4), entries(5, 9)], pages).snapshot
+    assert (head.index, head.requests_expired_until) == (4, 1001)
+    assert head.request_ids == id_record(1) + (id_record(second[0], kept) if kept else b"")
+
+
+def test_later_snapshot_needs_only_the_new_request_ids() -> None:
+    pages = [(1, 2, 0, id_record(1, 2)), (3, 9, 0, id_record(3)), (4, 9, 0, b"")]
+    backup = downloaded_with_pages([*snapshot(2), *snapshot(9)], pages)
+    assert backup.snapshot.request_ids == id_record(1, 2) + id_record(3)
+
+
+@pytest.mark.parametrize("leader_index", [5, 4], ids=["interrupted snapshot", "leader with an older snapshot"])
+def test_restarts_are_limited(leader_index: int) -> None:
+    def back_up(restart_count: int) -> None:
+        items = [snapshot(5)[0]] * restart_count + snapshot(5)
+        indexes = [leader_index] * restart_count + [5]
+        with scripted_leader([("a", URL)], 5, items, indexes, hasObjects=False) as cluster:
+            download(cluster, io.BytesIO())
+
+    back_up(5)
+    with pytest.raises(ZmqRaftError, match="started over 5 times"):
+        back_up(6)
+
+
+def test_page_may_wait_behind_the_log_on_a_slow_link() -> None:
+    pages = [RequestTimeoutError("no page"), (1, 9, 0, id_record(9))]
+    assert downloaded_with_pages(snapshot(9), pages, is_receiving=True).snapshot.request_ids == id_record(9)
+    with pytest.raises(RequestTimeoutError, match="no page"):
+        downloaded_with_pages(snapshot(9), pages)
 
 
 def test_restores_only_up_to_an_entry_that_it_has() -> None:
