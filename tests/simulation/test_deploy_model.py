@@ -27,6 +27,7 @@ from support.releases import KINDS, Release, build
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.errors import DecodeError, DiskFullError, QuotaExceededError, SchemaError
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.keys import decode_key
 from zmqraft.replicated.store.locks import LOCKS, Locks
 
 #: How many seeds to run, and optionally the first one, as in ``1000`` or ``1@57``.
@@ -475,16 +476,31 @@ class Run:
         ready = [job_id for job_id, job in self.jobs.items() if job.state == "waiting" and job.ready_at <= self.now]
         ready.sort(key=lambda job_id: (self.jobs[job_id].ready_at, job_id))
         # jobs.md: jobs that have lost their worker take their last attempt one at a time.
-        candidates = dict.fromkeys(self.suspects + ready)
+        # A job that is set aside has no turn, but counts as ready.
+        set_aside = self.jobs_set_aside()
+        candidates = [job_id for job_id in dict.fromkeys(self.suspects + ready) if job_id not in set_aside]
         self.suspects = [job_id for job_id in candidates if job_id in self.jobs and self.jobs[job_id].is_suspect]
         return [job_id for job_id in ready if job_id not in self.suspects[1:]]
+
+    def jobs_set_aside(self) -> set[int]:
+        """Read them from the store, because the model does not know which jobs a worker has tried."""
+        table = self.cluster.store.space("Shop.jobs._undecodable")
+        job_ids = {decode_key(key)[1] for key, _ in table.items()}
+        return {job_id for job_id in job_ids if job_id in self.jobs and is_gift(self.jobs[job_id].value)}
+
+    def startable_jobs(self) -> list[int]:
+        """Return the ready jobs, without the suspects that are set aside while another one has the turn."""
+        ready = self.ready_jobs()
+        if not self.suspects:
+            return ready
+        return [job_id for job_id in ready if job_id == self.suspects[0] or not self.jobs[job_id].is_suspect]
 
     def can_decode(self, job_id: int) -> bool:
         return not is_gift(self.jobs[job_id].value) or (self.caller.has_gift and self.release.has_gift)
 
     def start_job(self, received: Any, lease: object) -> ModelJob:
         """Check a job that a worker has got, and start its attempt."""
-        ready = self.ready_jobs()
+        ready = self.startable_jobs()
         assert received.id in ready
         job = self.jobs[received.id]
         # Jobs run in order, except that a gift may have been set aside.
@@ -516,7 +532,7 @@ class Run:
             return
         lease = self.random.choice(self.leases)
         held = [job_id for job_id, job in self.jobs.items() if job.lease == lease]
-        ready = self.ready_jobs()
+        ready = self.startable_jobs()
         if held:
             self.finish_job(held[0], lease)
         elif all(map(self.can_decode, ready)):
@@ -561,8 +577,9 @@ class Run:
                     self.log("the worker leaves")
                     break
             else:
-                assert not any(map(self.can_decode, self.ready_jobs())), "the worker has left a job that it can decode"
-                if self.ready_jobs():
+                left = self.startable_jobs()
+                assert not any(map(self.can_decode, left)), "the worker has left a job that it can decode"
+                if left:
                     self.events["job set aside"] += 1
         except SchemaError:
             # With `wait=0`, a worker raises the error for which it would pause.

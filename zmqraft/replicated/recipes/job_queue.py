@@ -7,7 +7,8 @@ A *dead letter* is a job that has no attempts left. If a worker cannot decode th
 deploy, it *sets the job aside*: the job keeps its attempts, and waits in a separate table for a worker that can.
 
 A job that kills its process also fails the other jobs in that process, and they would meet again in every retry. So a
-job that has lost its worker and has one attempt left is a *suspect*, and only one suspect runs at a time.
+job that has lost its worker and has one attempt left is a *suspect*, and only one suspect runs at a time. Suspects
+wait in a line, and only the first one can be ready or running. It stays first until its attempt ends or is set aside.
 """
 
 from __future__ import annotations
@@ -172,6 +173,7 @@ class JobQueue(Replicated, Generic[_T]):
         #: The jobs that are set aside, because a worker could not decode them.
         self._undecodable: Table[tuple[int, int], None] = Table()
         #: When each suspect became due, by job id, in the order in which they run. All but the first are delayed.
+        #: A suspect that is set aside is not here, because it would hold up the others.
         self._suspects: Table[int, int] = Table()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
@@ -450,10 +452,14 @@ class JobQueue(Replicated, Generic[_T]):
             held_id, _ = self._running[lease]
             return held_id
         tables = [self._ready] if skip_undecodable else [self._undecodable, self._ready]
-        job_id = _first_id(*tables)
+        job_id = next(filter(self._may_start, _job_ids(*tables)), None)
         if job_id is None:
-            raise empty_error(*tables)
+            # Do not wait for a table that holds only suspects out of turn. It would wake the worker again and again.
+            raise empty_error(*(table for table in tables if not table))
         job = self._withdraw(job_id)
+        if _is_suspect(job):
+            # A suspect that was set aside returns to the line.
+            self._suspects.setdefault(job_id, job.ready_us)
         job.state = "running"
         job.attempts += 1
         job.started_us = steady_time_us(self)
@@ -504,12 +510,12 @@ class JobQueue(Replicated, Generic[_T]):
         Returns:
             The result of `done`, and the next job or None.
         """
-        next_id = _first_id(self._ready)
+        next_id = next(_job_ids(self._ready), None)
         was_held = self.done(lease, job_id, error, traceback)
         if not was_held or next_id is None:
             return was_held, None
-        if next_id != _first_id(self._undecodable, self._ready):
-            return True, None  # `take` would return another job, such as one that is set aside.
+        if next_id != next(_job_ids(self._undecodable, self._ready), None):
+            return True, None  # `take` may return another job, such as one that is set aside.
         upcoming = self._jobs[next_id]
         # A worker that exits between two jobs may fail to give the prefetched one back. That costs an attempt, so it
         # must not be the job's last one. A job with a timeout is not prefetched either, because its time would start
@@ -532,6 +538,7 @@ class JobQueue(Replicated, Generic[_T]):
                 job.state = "undecodable"
                 job.ready_us = max(steady_time_us(self), last_us + 1)
                 self._undecodable[job.ready_us, job_id] = None
+                self._discard_suspect(job_id)
             else:
                 job.state = "ready"
                 self._ready[job.ready_us, job_id] = None
@@ -553,21 +560,19 @@ class JobQueue(Replicated, Generic[_T]):
         if _is_suspect(job):
             # A suspect keeps its place in the queue, so that each one does not wait for the whole backlog again.
             job.ready_us = self._suspects.setdefault(job_id, job.ready_us)
-            if job_id != self._first_suspect():
-                self._schedule(job_id, _SUSPECT_DELAY)
-                return
-        job.state = "ready"
-        self._ready[job.ready_us, job_id] = None
+        if self._may_start(job_id):
+            job.state = "ready"
+            self._ready[job.ready_us, job_id] = None
+        else:
+            self._schedule(job_id, _SUSPECT_DELAY)
+
+    def _may_start(self, job_id: int) -> bool:
+        """Return whether a job may start once it is due. A suspect may not while another one has the turn."""
+        return self._first_suspect() in (None, job_id) or not _is_suspect(self._jobs[job_id])
 
     def _first_suspect(self) -> int | None:
         """Return the id of the suspect whose turn it is, or None."""
-        while self._suspects:
-            job_id = next(iter(self._suspects))
-            if job_id in self._jobs and _is_suspect(self._jobs[job_id]):
-                return job_id
-            # A leader whose zmqraft ignores `_suspects` has ended the job, as during a rolling upgrade.
-            del self._suspects[job_id]
-        return None
+        return next(iter(self._suspects), None)
 
     def _discard_suspect(self, job_id: int) -> None:
         """Remove a job from `_suspects` if it is there. If it was its turn, make the next suspect ready."""
@@ -600,17 +605,17 @@ class JobQueue(Replicated, Generic[_T]):
 
 
 def _is_suspect(job: JobRecord) -> bool:
+    """Return whether the next attempt of a job that is not running needs its turn among the suspects."""
     # `JobQueue.retry` resets the attempts, but keeps the error.
     has_lost_worker = job.attempts > 0 and (job.error or "").startswith(_WORKER_LOST)
     return has_lost_worker and job.attempts + 1 == job.attempts_max
 
 
-def _first_id(*tables: Table[tuple[int, int], None]) -> int | None:
-    """Return the id of the first job in the first table that is not empty, or None."""
+def _job_ids(*tables: Table[tuple[int, int], None]) -> Iterator[int]:
+    """Iterate over the ids in sorted sets of jobs, one table after the other."""
     for table in tables:
         for (_, job_id), _ in table.range():
-            return job_id
-    return None
+            yield job_id
 
 
 class Delivery(Generic[_T]):

@@ -13,6 +13,7 @@ from zmqraft import JobQueue, KeyValue
 from zmqraft.client.io.waiting import run
 from zmqraft.replicated.caller.call_queue import COMMAND
 from zmqraft.replicated.recipes import job_queue
+from zmqraft.replicated.store.collections import awaited_queues
 
 IDLE = {"delayed": 0, "ready": 0, "running": 0, "dead": 0}
 
@@ -276,13 +277,53 @@ def test_hanging_suspect_delays_only_suspects_until_its_timeout(peer: InlinePeer
         assert drain(jobs, peer) == [("bad", 2)]
 
 
-def test_suspects_continue_after_a_leader_that_ignores_them(peer: InlinePeer, jobs: JobQueue) -> None:
-    for _ in range(3):
-        peer.apply(jobs.put, "bad", attempts=2)
+def put_suspect(peer: InlinePeer, jobs: JobQueue, payload: str) -> None:
+    """Add a job, and let it lose its worker at the first of two attempts."""
+    peer.apply(jobs.put, payload, attempts=2, backoff=0)
+    with peer.lease() as lease:
+        peer.apply(jobs.take, lease.id, skip_undecodable=True)
+    peer.pass_time(1)
+
+
+def test_suspect_keeps_its_turn_while_it_runs(peer: InlinePeer, jobs: JobQueue) -> None:
+    ids = [peer.apply(jobs.put, "bad", attempts=2) for _ in range(3)]
     run_together(peer, jobs)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(JobQueue, "_discard_suspect", lambda *_: None)
-        assert len(drain(jobs, peer)) == 1
-    peer.pass_time(job_queue._SUSPECT_DELAY)
-    assert len(drain(jobs, peer)) == 2
-    assert not jobs._suspects
+    with peer.lease(ttl=600) as lease:
+        peer.apply(jobs.take, lease.id)
+        peer.pass_time(3 * job_queue._SUSPECT_DELAY)
+        assert peer.apply(jobs.cancel, ids[1])
+        peer.apply(jobs.put, "other")
+        assert drain(jobs, peer) == [("other", 1)]
+        assert peer.apply(jobs.done, lease.id, ids[0])
+    assert drain(jobs, peer) == [("bad", 2)]
+
+
+def test_undecodable_suspect_holds_up_no_other_job() -> None:
+    peer = InlinePeer(jobs := JobQueue[Email | Report]())
+    with ExitStack() as process:
+        for payload in (Report(1), Email("ada"), Report(2)):
+            peer.apply(jobs.put, payload, attempts=2, backoff=0)
+        for _ in range(3):
+            lease = process.enter_context(peer.lease())
+            peer.apply(jobs.take, lease.id)
+    peer.pass_time(1)
+    assert drain(JobQueue[Email], peer.client()) == [(Email("ada"), 2)]
+    assert sorted(report.day for report, _ in drain(jobs, peer)) == [1, 2]
+
+
+def test_suspect_that_is_set_aside_waits_for_its_turn(peer: InlinePeer, jobs: JobQueue) -> None:
+    with peer.lease(ttl=600) as lease, peer.lease(ttl=600) as other:
+        put_suspect(peer, jobs, "set aside")
+        peer.apply(jobs.put, "healthy")
+        for _ in range(2):
+            peer.apply(jobs.take, lease.id, skip_undecodable=True)
+            peer.apply(jobs._give_back, lease.id, is_undecodable=True)
+        put_suspect(peer, jobs, "long")
+        long = peer.apply(jobs.take, lease.id, skip_undecodable=True)
+        assert drain(jobs, peer) == [("healthy", 1)]
+        with pytest.raises(IndexError) as caught:
+            peer.apply(jobs.take, other.id)
+        # A table that has an item would wake the worker at once, again and again.
+        assert awaited_queues(caught.value) == ("JobQueue._ready",)
+        assert peer.apply(jobs.done, lease.id, long.id)
+    assert drain(jobs, peer) == [("set aside", 2)]
