@@ -26,3 +26,13 @@ def mounted(path: Path, *, size_mib: int) -> Iterator[Path]:
             run_checked("umount", "--lazy", path)
     finally:
         image.unlink()
+
+
+@contextlib.contextmanager
+def bound(source: Path, target: Path) -> Iterator[None]:
+    """Bind-mount a file or directory at an existing ``target``."""
+    run_checked("mount", "--bind", source, target)
+    try:
+        yield
+    finally:
+        run_checked("umount", "--lazy", target)

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
-from zmqraft.errors import RESYNC_REMEDY
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
 from zmqraft.protocol.connections import check_platform, with_descriptor
 
 #: The fcntl command that flushes the drive's cache on macOS, or None on other systems.
@@ -54,6 +54,17 @@ class FileSystem(ABC):
     def absolute(self, path: str | PurePath) -> str:
         """Return a path that names the same file even after the working directory has changed."""
         return str(PurePath(path))
+
+    def resolve(self, path: str | PurePath) -> str:
+        """Return the `absolute` path, or its target if it is a symbolic link.
+
+        Use it for every path that is replaced by a rename, and derive the names of temporary files from the result. A
+        rename would replace the link itself, and cannot move a file to the target's disk.
+
+        Raises:
+            ConfigurationError: This process is root, and must not trust the link.
+        """
+        return self.absolute(path)
 
     @abstractmethod
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
@@ -266,6 +277,25 @@ class OsFileSystem(FileSystem):
 
     def absolute(self, path: str | PurePath) -> str:
         return str(Path(path).absolute())
+
+    def resolve(self, path: str | PurePath) -> str:
+        path = self.absolute(path)
+        if not os.path.islink(path):
+            return path
+        target = os.path.realpath(path)
+        try:
+            target_owner = Path(target).parent.stat().st_uid
+        except OSError:
+            # The target's disk may be missing. Opening the link fails, whereas the target would be created.
+            return path
+        owner = Path(path).parent.stat().st_uid
+        # As in `open_guarded`: the owner of the link's directory could make root overwrite any file.
+        if _is_root() and owner not in (0, target_owner):
+            raise ConfigurationError(
+                f"root does not follow the link {path} out of the directories of user {owner}; run this as that user, "
+                f"or give {Path(target).parent} to that user"
+            )
+        return target
 
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
         flags = os.O_RDWR if write else os.O_RDONLY

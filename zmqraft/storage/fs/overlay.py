@@ -6,6 +6,7 @@ The overlay never modifies the disk, and never disturbs a running peer: locking 
 from __future__ import annotations
 
 import errno
+from pathlib import PurePath
 
 from zmqraft.storage.fs.file_system import FileSystem
 
@@ -34,6 +35,9 @@ class OverlayFileSystem(FileSystem):
     def changed_paths(self) -> list[str]:
         """The paths that would have been written, renamed or removed."""
         return sorted({*self._changed, *self._removed})
+
+    def resolve(self, path: str | PurePath) -> str:
+        return self._base.resolve(path)
 
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
         if create or truncate:

@@ -230,7 +230,7 @@ class FileLog(IndexedLog):
         # Opening runs crash recovery, which would destroy the in-flight entries of a running peer.
         if fs.is_locked_by_another(str(PurePath(path).parent)):
             raise ConfigurationError(f"the log {path} is in use by another process; stop it, or open a copy")
-        directory = LogDirectory(fs, fs.absolute(path))
+        directory = LogDirectory(fs, fs.resolve(path))
         snapshots = LogSnapshots(fs, snapshot_path, old_snapshots_max)
         with wrap_os_errors(f"open the log {directory.path}"), contextlib.ExitStack() as stack:
             if must_exist:

@@ -57,7 +57,7 @@ class LogSnapshots:
 
     def __init__(self, fs: FileSystem, path: str | PurePath, kept_max: int) -> None:
         self._fs = fs
-        self._path = fs.absolute(path)
+        self._path = fs.resolve(path)
         self.kept_max = kept_max
         # The index of the current snapshot on disk.
         self._current_index = 0

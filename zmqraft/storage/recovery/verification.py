@@ -192,7 +192,7 @@ def _compare_state_and_log(
         report = FileReport(PathKind.DATA, path)
         report.add(FileProblem(Severity.UNKNOWN, "no log or no raft.pers; if it has another name, verify that, too"))
         reports.append(report)
-    elif state.has_records and not log.has_files and not LogDirectory(fs, f"{path}/log").is_being_replaced():
+    elif state.has_records and not log.has_files and not _is_log_being_replaced(fs, path):
         report = FileReport(PathKind.LOG, f"{path}/log")
         report.add(FileProblem(Severity.BAD, "the log is missing, although this peer has been a cluster member"))
         reports.append(report)
@@ -316,6 +316,10 @@ def repair_tail(file: IndexFile) -> list[str]:
         check_end(file, snapshot_index=0, findings=collector, is_newest=True)
     findings = collector.reports[file.path].findings
     return [finding.text for finding in findings if finding.severity is Severity.TORN]
+
+
+def _is_log_being_replaced(fs: FileSystem, data_directory: str) -> bool:
+    return LogDirectory(fs, fs.resolve(f"{data_directory}/log")).is_being_replaced()
 
 
 def _verify_log(

@@ -410,7 +410,7 @@ class SnapshotWriter(FailStop):
         kept_max: int = ROTATED_FILES_MAX,
         sync_size: int = _SYNC_SIZE,
     ) -> None:
-        self._path = fs.absolute(path)
+        self._path = fs.resolve(path)
         self._temporary_path = self._path + TEMPORARY_SUFFIX
         super().__init__(f"the snapshot {self._temporary_path}")
         if not (0 <= index <= INTEGER_MAX and 0 <= term <= INTEGER_MAX):

@@ -79,7 +79,7 @@ class FilePersistence(FailStop):
         always_durable: bool = True,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> None:
-        self.path = fs.absolute(path)
+        self.path = fs.resolve(path)
         super().__init__(f"the state file {self.path}")
         self._fs = fs
         self._fields = fields
