@@ -21,7 +21,7 @@ from zmqraft.config.settings import Settings
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import LogEntry
 from zmqraft.server import build_peer
-from zmqraft.server.offline.recover import recover_offline
+from zmqraft.server.offline.recover import Recovery, recover_offline
 from zmqraft.server.offline.restore import RestoredData, SnapshotHead, restore_offline
 from zmqraft.server.runtime.parts import RESTORING, open_log, open_persistence
 from zmqraft.storage import SnapshotFile
@@ -81,6 +81,12 @@ def assert_only_links(settings: Settings, *names: str) -> None:
     # This file is not part of the log, and is never renamed.
     found = [path for path in found if path.name != "log.accepted"]
     assert [(path.name, path.is_symlink(), path.exists()) for path in found] == [(name, True, True) for name in names]
+
+
+def recover(settings: Settings) -> Recovery:
+    recovery = recover_offline(settings, lambda _: True)
+    assert recovery is not None
+    return recovery
 
 
 def restore(settings: Settings) -> None:
@@ -177,8 +183,7 @@ def test_recovery_finds_files_beside_targets_of_links(settings: Settings, disk: 
         state.update_vote(1, None)
         fill(log, 3)
         log.begin_snapshot(2, SnapshotContext(requests_expired_until=2**32 - 1))([b"2"]).close()
-    recovery = recover_offline(settings, lambda _: True)
-    copies = dict(recovery.backups)
+    copies = dict(recover(settings).backups)
     assert str(disk / "1-snap.next") in copies
     assert {Path(copy).parent for path, copy in copies.items() if path.endswith(".rlog")} == {disk}
     assert_only_links(settings, "log", "snap")
@@ -198,6 +203,19 @@ def test_link_to_missing_volume_is_refused(settings: Settings, disk: Path, name:
         with pytest.raises(ConfigurationError, match=f"{path} is a symbolic link to {disk}/missing, which does not"):
             start(settings)
     assert not list(disk.iterdir())
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("name", ["log", "snap"])
+def test_copy_of_data_directory_cannot_use_links_of_running_peer(settings: Settings, disk: Path, name: str) -> None:
+    link(settings, disk, name)
+    copy = shutil.copytree(settings.data.directory, disk.with_name("copy"), symlinks=True)
+    copied = replace(settings, data=replace(settings.data, path=copy))
+    with contextlib.closing(build_peer(settings)):
+        for start in (build_peer, restore, recover):
+            with pytest.raises(ConfigurationError, match=f"{disk}/1-{name} is in use"):
+                start(copied)
+    build_peer(copied).close()
 
 
 @pytest.mark.quick
@@ -229,7 +247,7 @@ def test_root_follows_link_of_service_only_to_its_directories(settings: Settings
 def test_bind_mount_of_same_file_system_is_refused(settings: Settings, name: str) -> None:
     path = settings.data.directory / name
     with bound(path, path):
-        for start in (build_peer, restore, lambda each: recover_offline(each, lambda _: True)):
+        for start in (build_peer, restore, recover):
             with pytest.raises(ConfigurationError, match=rf"mount.*set {SETTINGS[name.partition('/')[0]]} "):
                 start(settings)
 

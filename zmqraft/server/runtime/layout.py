@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from zmqraft.config.settings import DataSettings
 from zmqraft.errors import ConfigurationError
-from zmqraft.storage import OS_FILE_SYSTEM
+from zmqraft.storage import OS_FILE_SYSTEM, lock_directory
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.log.directory import LogDirectory
 
@@ -28,9 +29,8 @@ def check_layout(data: DataSettings) -> None:
         ConfigurationError: A link has no target, a mount is in the way, or a directory is read-only.
         StorageError: A path cannot be examined.
     """
-    paths = {"log": data.log_path, "snapshot": data.snapshot_path, "raft": data.raft_path, "state": data.state_path}
     with wrap_os_errors(f"examine the data in {data.directory}"):
-        for name, path in paths.items():
+        for name, path in _paths(data).items():
             for parent in path.parents:
                 _check_link(parent, "create that directory")
             target = OS_FILE_SYSTEM.resolve(path)
@@ -41,6 +41,37 @@ def check_layout(data: DataSettings) -> None:
             # A missing path needs no check: if it is used, it is created at the start.
             if os.path.exists(target):
                 _check_replaceable(data, name, Path(target))
+
+
+@contextlib.contextmanager
+def lock_outside_data(data: DataSettings) -> Iterator[None]:
+    """Lock the data that the data directory's lock does not cover. A copy of that directory has the same links.
+
+    Raises:
+        ConfigurationError: Another peer or command uses the data, or a lock cannot be created.
+    """
+    directory = os.path.realpath(data.directory)
+    with contextlib.ExitStack() as stack:
+        for name, path in _paths(data).items():
+            target = OS_FILE_SYSTEM.resolve(path)
+            if Path(os.path.realpath(target)).is_relative_to(directory):
+                continue
+            try:
+                # A lock on the target itself would be lost when the target is replaced.
+                stack.enter_context(lock_directory(f"{target}.lock"))
+            except ConfigurationError as error:
+                if not isinstance(error.__cause__, BlockingIOError):
+                    raise
+                raise ConfigurationError(
+                    f"{target} is in use by a peer with another data directory; let data.{name}, or the link {path}, "
+                    "lead to a path of its own"
+                ) from error.__cause__
+        yield
+
+
+def _paths(data: DataSettings) -> dict[str, Path]:
+    """Return the paths that a peer replaces, by the names of their settings."""
+    return {"log": data.log_path, "snapshot": data.snapshot_path, "raft": data.raft_path, "state": data.state_path}
 
 
 def _check_link(path: Path, remedy: str) -> None:
