@@ -11,6 +11,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -27,6 +28,7 @@ from simulator.network import Network
 from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
 from simulator.run import OBJECTS, PLAIN, SUBSCRIBER_SHARE, Workload, run_seed, shrink
 from simulator.thresholds import draw_thresholds
+from simulator.trace import Trace
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
@@ -133,7 +135,10 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("workload", "kinds"),
     [
-        (Workload(), [*KINDS, "disk wipe during a membership change", "snapshot repair", *CALL_EVENTS]),
+        (
+            Workload(),
+            [*KINDS, "disk wipe during a membership change", "snapshot repair", *CALL_EVENTS],
+        ),
         (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS]),
     ],
     ids=["log", "objects"],
@@ -348,6 +353,15 @@ def test_slow_link_is_directed_and_ordered() -> None:
     network.send("2", "1", [b"z"])
     cluster.run(1.0)
     assert arrived == [("1", b"z", 0.0), ("2", b"x", 0.3), ("2", b"y", 0.3)]
+
+
+def test_trace_does_not_depend_on_checkout_path() -> None:
+    """The error of a command names its source file, and is sent to the caller."""
+    with mock.patch.object(Trace, "note", autospec=True, side_effect=Trace.note) as note:
+        run_seed(1, [], workload=OBJECTS)
+    sent = b"".join(frame for call in note.call_args_list for frames in call.args[3:] for frame in frames)
+    assert b"app_v1.py:" in sent
+    assert b"simulator/app_v1.py" not in sent
 
 
 def test_power_cut_waits_for_operation() -> None:

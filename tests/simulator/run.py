@@ -10,9 +10,12 @@ import gc
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from pathlib import PurePath
 from random import Random
 from typing import Any
+from unittest import mock
 
 from simulator.applications import Applications
 from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
@@ -29,6 +32,7 @@ from simulator.subscribers import Subscribers, draw_stream_settings
 from simulator.thresholds import Thresholds, draw_thresholds, shrink_limits, shrunk
 from zmqraft import constants
 from zmqraft.protocol import EntryType, Protocols
+from zmqraft.replicated.leader import invoker
 from zmqraft.server.runtime.parts import NoStateMachine
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
@@ -166,10 +170,11 @@ def run_seed(
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
     try:
-        if workload.has_finite_disks:
-            return run_plan(seed, Plan.draw(seed), trace_kept, workload)
-        with shrunk(workload.thresholds_of(seed)), simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
-            return _run_seed(seed, faults, trace_kept, workload)
+        with _relative_locations():
+            if workload.has_finite_disks:
+                return run_plan(seed, Plan.draw(seed), trace_kept, workload)
+            with shrunk(workload.thresholds_of(seed)), simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
+                return _run_seed(seed, faults, trace_kept, workload)
     finally:
         logger.setLevel(level)
         if was_enabled:
@@ -201,6 +206,16 @@ def run_plan(seed: int, plan: Plan, trace_kept: int | None = 300, workload: Work
     result.written_entries = service.written_entries
     result.loop_entries = service.loop_entries
     return result
+
+
+def _relative_locations() -> AbstractContextManager[object]:
+    """Omit directories from the errors of commands. Errors are sent, so the checkout's path would change the run."""
+    locations = invoker._locations
+
+    def file_names(*args: Any) -> list[str]:
+        return [PurePath(location).name for location in locations(*args)]
+
+    return mock.patch.object(invoker, "_locations", file_names)
 
 
 def _has_tiny_results(seed: int) -> bool:
