@@ -137,7 +137,7 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
     [
         (
             Workload(),
-            [*KINDS, "disk wipe during a membership change", "snapshot repair", *CALL_EVENTS],
+            [*KINDS, "disk wipe during a membership change", "snapshot repair", "power cut after a kill", *CALL_EVENTS],
         ),
         (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS]),
     ],

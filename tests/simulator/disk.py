@@ -28,6 +28,10 @@ class PowerCut(BaseException):
     """Power failed during a call. The code under test must not catch this."""
 
 
+class ProcessKilled(PowerCut):
+    """Only the process was killed during a call, so the page cache survives."""
+
+
 class Unsynced(NamedTuple):
     """A change that a power cut keeps or loses atomically: a sector, a file size or a directory entry."""
 
@@ -178,6 +182,8 @@ class SimulatedDisk(FileSystem):
         sync_s: The sync latency in seconds, which the caller simulates.
         cut_after: The number of disk changes before power fails. Further changes raise `PowerCut` until `power_cut`
             or `kill` is called.
+        kill_after: The number of directory syncs before the process is killed. The next one raises `ProcessKilled`,
+            as do all further changes, which leaves directory entries that are visible but not durable.
     """
 
     def __init__(self, host: str = "simulated") -> None:
@@ -201,6 +207,7 @@ class SimulatedDisk(FileSystem):
         self.peak_size = 0
         self.sync_s = 0.0
         self.cut_after: int | None = None
+        self.kill_after: int | None = None
         #: The number of modifications and syncs.
         self.changes = 0
         #: The number of injected errors.
@@ -216,10 +223,16 @@ class SimulatedDisk(FileSystem):
 
     @property
     def _has_stopped(self) -> bool:
-        return self.cut_after is not None and self.cut_after < 0
+        return self._is_killed or (self.cut_after is not None and self.cut_after < 0)
+
+    @property
+    def _is_killed(self) -> bool:
+        return self.kill_after is not None and self.kill_after < 0
 
     def _change(self) -> None:
         self.changes += 1
+        if self._is_killed:
+            raise ProcessKilled
         if self.cut_after is not None:
             self.cut_after -= 1
             if self._has_stopped:
@@ -292,6 +305,7 @@ class SimulatedDisk(FileSystem):
         self._lock_handles.clear()
         self._killed_handle = self._next_handle
         self.cut_after = None
+        self.kill_after = None
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
@@ -465,6 +479,8 @@ class SimulatedDisk(FileSystem):
     # --- directories --------------------------------------------------------------------------------------------------
 
     def sync_directory(self, path: str) -> None:
+        if self.kill_after is not None:
+            self.kill_after -= 1
         self._change()
         directory = self._directory(path)
         if not self._sync(path):

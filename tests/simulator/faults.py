@@ -17,7 +17,7 @@ from random import Random
 from simulator.applications import Applications
 from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
-from simulator.disk import DISK_SIZE, SECTOR_SIZE, PowerCut, SimulatedDisk
+from simulator.disk import DISK_SIZE, SECTOR_SIZE, PowerCut, ProcessKilled, SimulatedDisk
 from simulator.environment import Violation
 from simulator.fault_plan import Fault
 from simulator.peer import SimulatedPeer
@@ -76,6 +76,8 @@ class Faults:
         self._wipes_during_change = False
         # Power cuts that await an operation: its name, the number of disk changes after it, and the downtime.
         self._waiting: list[tuple[str, int, float]] = []
+        # For each of the next snapshot installations: the number of directory syncs before the process is killed.
+        self._installation_kills: list[int] = []
         #: The client for membership changes, created on first use.
         self.operator: SimulatedClient | None = None
         cluster.crash_handler = self._on_crash
@@ -302,11 +304,15 @@ class Faults:
     def _targeted_power_cut(self, fault: Fault, random: Random) -> None:
         """Cut the power of the next peer that performs a chosen operation, a few disk changes into it."""
         operation = random.choice(("election", "file allocation", *2 * ("configuration", "truncation", "installation")))
+        # The operation may never happen.
+        self._optional.add(fault.kind)
+        if operation == "installation" and random.random() < 0.5:
+            # Kill the process first. An installation creates, renames and deletes, with about ten directory syncs.
+            self._installation_kills.append(random.randrange(10))
+            return
         # A snapshot installation makes the most disk changes.
         changes = fault.value * 2 if operation == "installation" else fault.value
         self._waiting.append((operation, int(changes), fault.duration))
-        # The operation may never happen.
-        self._optional.add(fault.kind)
 
     def _on_operation(self, peer: SimulatedPeer, operation: str) -> None:
         if operation == "vote" and self._wipes_voter:
@@ -315,6 +321,9 @@ class Faults:
         if operation == "configuration" and self._wipes_during_change:
             self._wipes_during_change = False
             self._wipe_during_change()
+        if operation == "installation" and self._installation_kills and not self._is_healed:
+            peer.disk.kill_after = self._installation_kills.pop()
+            return
         waiting = next((waiting for waiting in self._waiting if waiting[0] == operation), None)
         if waiting is None or self._is_healed:
             return
@@ -334,6 +343,17 @@ class Faults:
         self._cluster.power_cut(peer_id)
         self.delivered["power cut"] += 1
         self._start_later(peer_id, seconds)
+
+    def _cut_power_after_restart(self, peer: SimulatedPeer) -> None:
+        """Restart a killed peer, and cut its power once it has had time to acknowledge writes."""
+
+        def cut() -> None:
+            if peer.engine is not None and not self._is_healed:
+                self._cut_power(peer.id, 0.2)
+                self.delivered["power cut after a kill"] += 1
+
+        self._start_later(peer.id, 0.05)
+        self._cluster.call_at(self._cluster.now + 0.5, cut)
 
     def _cluster_power_cut(self, fault: Fault, random: Random) -> None:
         for peer in self._cluster.alive:
@@ -361,7 +381,10 @@ class Faults:
             self.delivered[kind] += 1
 
     def _on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        if isinstance(failure, PowerCut):
+        if isinstance(failure, ProcessKilled):
+            self.delivered["kill before a directory sync"] += 1
+            self._cut_power_after_restart(peer)
+        elif isinstance(failure, PowerCut):
             self.delivered["power cut"] += 1
             self._start_later(peer.id, 0.2)
         elif self._is_injected_failure(peer, failure):
@@ -552,7 +575,7 @@ class Faults:
         cluster = self._cluster
         victim = self._victim(random)
         is_busy = victim.in_iteration or victim.log.is_syncing or victim.disk.is_faulty
-        is_busy = is_busy or victim.disk.cut_after is not None
+        is_busy = is_busy or victim.disk.cut_after is not None or victim.disk.kill_after is not None
         if is_busy or not victim.log.last_index or not self._can_lose_disk(victim):
             self._retry(fault)
             return
@@ -839,6 +862,7 @@ class Faults:
         for peer in cluster.peers.values():
             disk = peer.disk
             disk.syncs_to_fail, disk.is_full, disk.sync_s, disk.cut_after = 0, False, 0.0, None
+            disk.kill_after = None
             disk.free_size = DISK_SIZE
             peer.paused_until = 0.0
             peer.clock.set_rate(1.0, cluster.now)

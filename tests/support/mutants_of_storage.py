@@ -6,6 +6,7 @@ import contextlib
 from typing import Any
 
 from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced, without
+from zmqraft.storage.fs import data_directory
 from zmqraft.storage.fs.failure import FailStop
 from zmqraft.storage.log import opening as log_opening
 from zmqraft.storage.log import torn_tail
@@ -72,6 +73,15 @@ STORAGE = (
         "27, W20",
         changed(LogDirectory, "install_spare", "self.fs.sync_directory(directory)", "pass"),
         (f"{_SCENARIOS}::test_entries_in_new_file_survive_power_cut", {"seed": 0}),
+    ),
+    RareMutant(
+        "a directory that a killed process has created is not synced",
+        "27, W20",
+        both(
+            lambda: without(LogDirectory, "sync_tree"),
+            lambda: without(data_directory, "sync_if_permitted"),
+        ),
+        "unit/storage/test_kill_then_power_cut.py::test_log_survives_kill_during_first_start",
     ),
     RareMutant(
         "a truncation is not synced",

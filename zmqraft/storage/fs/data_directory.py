@@ -25,14 +25,32 @@ _RESERVE_INODES: Final = 64
 _FLOOR: Final = 0.25
 
 
+def sync_if_permitted(fs: FileSystem, directory: str) -> None:
+    """Sync a directory, unless this process may not open it, or its file system is read-only or cannot sync it.
+
+    This is for entries that an earlier process may have left unsynced. A peer creates none in such a directory.
+
+    Raises:
+        OSError: The sync failed for another reason.
+    """
+    try:
+        fs.sync_directory(directory)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS):
+            raise
+
+
 def ensure_directory(fs: FileSystem, path: str) -> None:
     """Create a directory and its missing parents, durably."""
+    parent = str(PurePath(path).parent)
     kind = fs.kind(path)
     if kind == "directory":
+        # Its creator may have been killed before the sync. The levels above were durable before it was created.
+        if parent != path:
+            sync_if_permitted(fs, parent)
         return
     if kind is not None:
         raise NotADirectoryError(errno.ENOTDIR, "is a file where a directory is expected", path)
-    parent = str(PurePath(path).parent)
     ensure_directory(fs, parent)
     try:
         fs.mkdir(path)
@@ -64,12 +82,15 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         ensure_directory(fs, path)
         handle = fs.lock(path)
         cleanup.callback(fs.close, handle)
+        # The previous holder may have been killed after it created or deleted a marker file.
+        sync_if_permitted(fs, path)
     except BlockingIOError as error:
         raise ConfigurationError(
             f"the data directory {path} is in use by another process, or by a peer in this process (as after rerunning "
             "a notebook cell); stop that process, or close() that peer"
         ) from error
     except OSError as error:
+        cleanup.close()
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
     # A forked child would otherwise hold the lock after its parent exits.
     AFTER_FORK.add(cleanup, contextlib.ExitStack.close)

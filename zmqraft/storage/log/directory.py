@@ -39,14 +39,9 @@ class LogDirectory:
         if self.fs.kind(self.path) is None:
             return []
         files = []
-        for top in self._subdirectories(self.path, _TOP_DIRECTORY_PATTERN):
-            for middle in self._subdirectories(f"{self.path}/{top}", _SUBDIRECTORY_PATTERN):
-                for leaf in self._subdirectories(f"{self.path}/{top}/{middle}", _SUBDIRECTORY_PATTERN):
-                    directory = f"{self.path}/{top}/{middle}/{leaf}"
-                    for name in self.fs.listdir(directory):
-                        if _FILE_PATTERN.fullmatch(name):
-                            first_index = self._index_of(top + middle + leaf, directory, name)
-                            files.append((first_index, f"{directory}/{name}"))
+        for leaf in self._leaves():
+            for name in self._file_names(leaf):
+                files.append((self._index_of(leaf, name), f"{leaf}/{name}"))
         return sorted(files)
 
     def first_index(self) -> int | None:
@@ -78,13 +73,25 @@ class LogDirectory:
         if self.is_being_replaced():
             self.remove_files([self._replaced_path])
 
+    def _leaves(self) -> list[str]:
+        """Return the directories that can hold index files, in ascending order."""
+        leaves: list[str] = []
+        for top in self._subdirectories(self.path, _TOP_DIRECTORY_PATTERN):
+            for middle in self._subdirectories(top, _SUBDIRECTORY_PATTERN):
+                leaves += self._subdirectories(middle, _SUBDIRECTORY_PATTERN)
+        return leaves
+
+    def _file_names(self, leaf: str) -> list[str]:
+        return [name for name in self.fs.listdir(leaf) if _FILE_PATTERN.fullmatch(name)]
+
     def _subdirectories(self, path: str, pattern: re.Pattern[str]) -> Iterator[str]:
         for name in self.fs.listdir(path):
             if pattern.fullmatch(name) and self.fs.kind(f"{path}/{name}") == "directory":
-                yield name
+                yield f"{path}/{name}"
 
-    def _index_of(self, digits: str, directory: str, name: str) -> int:
-        """Return the first index in a file's name, which must begin with ``digits``, the names of its directories."""
+    def _index_of(self, directory: str, name: str) -> int:
+        """Return the first index in a file's name, which must begin with the names of its three directories."""
+        digits = "".join(directory.split("/")[-3:])
         if not name.lower().startswith(digits.lower()):
             raise CorruptionError(
                 f"{directory}/{name}: the file does not belong in this directory; move it back, or {RESYNC_REMEDY}",
@@ -94,7 +101,7 @@ class LogDirectory:
 
     def create_file(self, first_index: int, capacity: int) -> IndexFile:
         """Create an empty index file durably. It is renamed into the log last, so a crash leaves no partial file."""
-        ensure_directory(self.fs, self.path)
+        self._create_if_missing(self.path)
         self._remove(self._new_path)
         file = IndexFile.create(self._new_path, first_index, capacity, fs=self.fs)
         try:
@@ -120,10 +127,15 @@ class LogDirectory:
         """Durably move a file from `create_spare` into the log."""
         path = f"{self.path}/{index_file_name(spare.first_index)}"
         directory = str(PurePath(path).parent)
-        ensure_directory(self.fs, directory)
+        self._create_if_missing(directory)
         self.fs.rename(spare.path, path)
         spare.path = path
         self.fs.sync_directory(directory)
+
+    def _create_if_missing(self, directory: str) -> None:
+        # An existing directory has been durable since `sync_tree`, so most rollovers need no further sync.
+        if self.fs.kind(directory) != "directory":
+            ensure_directory(self.fs, directory)
 
     def remove_spare(self) -> None:
         """Remove the spare file, if it exists."""
@@ -144,12 +156,19 @@ class LogDirectory:
             self.fs.unlink(path)
             self.fs.sync_directory(str(PurePath(path).parent))
 
-    def sync_path_of(self, path: str) -> None:
-        """Sync all ancestors of an index file, up to the parent of the log directory.
+    def sync_tree(self) -> None:
+        """Make durable what an earlier process has created, renamed or deleted in the log, if it was killed meanwhile.
 
-        An earlier process may have been killed after creating these directories and before syncing them.
+        Otherwise, a later power failure could drop a directory with acknowledged entries, or bring back a deleted file
+        whose successors are gone.
         """
-        for directory in PurePath(path).parents:
+        if self.fs.kind(self.path) is None:
+            return
+        leaves = self._leaves()
+        # Compactions leave ever more empty directories behind. Only the last of them can have an unsynced deletion.
+        first_used = next((position for position, leaf in enumerate(leaves) if self._file_names(leaf)), 0)
+        directories = {PurePath(self.path), PurePath(self.path).parent}
+        for leaf in map(PurePath, leaves[max(first_used - 1, 0) :]):
+            directories.update((leaf, leaf.parent, leaf.parent.parent))
+        for directory in sorted(directories, reverse=True):
             self.fs.sync_directory(str(directory))
-            if directory == PurePath(self.path).parent:
-                return

@@ -235,6 +235,7 @@ class FileLog(IndexedLog):
         with wrap_os_errors(f"open the log {directory.path}"), contextlib.ExitStack() as stack:
             if must_exist:
                 directory.check_exists()
+            directory.sync_tree()
             snapshot = snapshots.open(directory.first_index)
             stack.callback(snapshot.close)
             requests = RequestIndex(request_id_ttl, request_id_cache_max, fs.now_seconds)

@@ -79,7 +79,7 @@ def open_log(
     requests: RequestIndex,
     findings: Findings,
 ) -> LogContents:
-    """Open, verify and repair the index files. On return, the newest file is durable.
+    """Open, verify and repair the index files. On return, the content of the newest file is durable.
 
     Args:
         directory: The log directory.
@@ -122,7 +122,6 @@ def open_log(
             last_file = matching.files[-1]
             _report_leftovers(last_file, findings)
             last_file.begin()
-            directory.sync_path_of(last_file.path)
         for file in matching.files[:-1]:
             file.finish(FileState.CONTINUED)
             file.release()

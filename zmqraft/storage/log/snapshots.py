@@ -23,7 +23,7 @@ from typing import Final
 from zmqraft._logging import get_logger
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import CorruptionError
-from zmqraft.storage.fs.data_directory import ensure_directory
+from zmqraft.storage.fs.data_directory import ensure_directory, sync_if_permitted
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file, rotated_paths
@@ -80,6 +80,11 @@ class LogSnapshots:
         """
         fs = self._fs
         path = self._path
+        directory = str(PurePath(path).parent)
+        if fs.kind(directory) == "directory":
+            # An earlier process may have been killed right after it renamed a new snapshot. If a power failure brought
+            # back the old one, the entries that this process deletes would be missing.
+            sync_if_permitted(fs, directory)
         received = path + _RECEIVED_SUFFIX
         for leftover in (received, received + TEMPORARY_SUFFIX, path + TEMPORARY_SUFFIX):
             if fs.kind(leftover) is not None:
@@ -87,7 +92,7 @@ class LogSnapshots:
         try:
             snapshot = SnapshotFile.open(path, fs=fs)
         except FileNotFoundError:
-            ensure_directory(fs, str(PurePath(path).parent))
+            ensure_directory(fs, directory)
             snapshot = SnapshotFile.create(path, index=0, term=0, fs=fs)
         except SnapshotFormatError:
             raise

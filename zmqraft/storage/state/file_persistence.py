@@ -10,7 +10,6 @@ that a crash left incomplete). Instead, the file is *rotated*: a new file with a
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any, Final
@@ -18,7 +17,7 @@ from typing import Any, Final
 from zmqraft._logging import get_logger
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
-from zmqraft.storage.fs.data_directory import ensure_directory
+from zmqraft.storage.fs.data_directory import ensure_directory, sync_if_permitted
 from zmqraft.storage.fs.failure import FailStop, wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
@@ -131,12 +130,7 @@ class FilePersistence(FailStop):
     def _sync_parents(self, directory: str) -> None:
         """Make a new data directory durable, in case its creator did not sync it."""
         for parent in PurePath(directory).parents:
-            try:
-                self._fs.sync_directory(str(parent))
-            except OSError as error:
-                # Skip a parent that this process may not open, or whose file system cannot sync it.
-                if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS):
-                    raise
+            sync_if_permitted(self._fs, str(parent))
 
     def _load(self, content: bytes) -> None:
         for item in read_records(self.path, content, self._fields, self._always_durable):

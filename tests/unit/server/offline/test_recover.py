@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -13,7 +14,7 @@ from random import Random
 
 import pytest
 
-from simulator.disk import SimulatedDisk
+from simulator.disk import PowerCut, SimulatedDisk
 from support.crashes import Crashes, Scenario
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, make_entry, read_all
@@ -194,6 +195,26 @@ def test_truncates_before_corrupt_entry(corrupt: list[int]) -> None:
     assert start(disk).entries[:-1] == entries[: first - 1]
     with contextlib.closing(StatePersistence.open("/data/state.pers", fs=disk)) as applied:
         assert applied.last_applied < first
+
+
+def test_state_file_stays_deleted_after_kill_and_power_cut() -> None:
+    """The file has a directory of its own. If it returned, the state machine would be ahead of the truncated log."""
+    settings = replace(SETTINGS, data=DataSettings("/data", state="state/state.pers"))
+    path = str(settings.data.state_path)
+    prepared = disk_with([make_entry(index, 1, b"<entry %d>" % index) for index in range(1, 6)])
+    StatePersistence.open(path, fs=prepared).update(5, durable=True)
+    file = "/data/log/00000/00/00/00000000000001.rlog"
+    prepared.put(file, prepared.content(file).index(b"<entry 3>"), b"??")
+    for count in itertools.count():
+        disk = prepared.crash()
+        disk.kill_after = count
+        with contextlib.suppress(PowerCut):
+            recover_offline(settings, lambda _: True, truncate=True, fs=disk)
+        if disk.kind(path) is None:
+            break
+    disk.kill()
+    recover_offline(settings, lambda _: True, truncate=True, fs=disk)
+    assert disk.crash().kind(path) is None
 
 
 def test_backup_is_durable() -> None:

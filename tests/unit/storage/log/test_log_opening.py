@@ -324,7 +324,11 @@ def test_archiving_is_durable_before_new_log() -> None:
     FileLog.open("/data/log", "/data/snap", fs=disk).close()
     calls = disk.calls()
     renamed = calls.index(("rename", "/data/log"))
-    assert calls[renamed + 1 : renamed + 3] == [("sync_directory", "/data"), ("mkdir", "/data/log")]
+    assert calls[renamed + 1 : renamed + 4] == [
+        ("sync_directory", "/data"),
+        ("sync_directory", "/"),
+        ("mkdir", "/data/log"),
+    ]
 
 
 def test_rejects_gap_after_snapshot(tmp_path: Path) -> None:
