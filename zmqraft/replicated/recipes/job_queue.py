@@ -60,7 +60,7 @@ from zmqraft.replicated.store.objects import (
     with_traits,
 )
 from zmqraft.replicated.store.schema import is_version_mismatch
-from zmqraft.replicated.store.timers import microseconds
+from zmqraft.replicated.store.timers import LEASES, microseconds, read_lease
 from zmqraft.replicated.store.transaction import Context, Transaction
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ _PAUSE_MAX: Final = 30.0
 #: The shortest delay, in seconds, before a job's timeout is checked again. The timeout is measured by the cluster's
 #: uptime, which may stand still, so the remaining time alone could make the timer fire again and again.
 _TIMEOUT_RECHECK_MIN: Final = 0.05
+#: The fraction of its ttl after which the lease of an overdue job is checked again for a renewal.
+_RENEWAL_RECHECK: Final = 0.125
 #: A *pass* is one try at each job that is set aside; see `_SetAsidePass`. After a pass, a worker skips those jobs for
 #: this multiple of the time that it has spent on the ones that it could not decode.
 _SET_ASIDE_FACTOR: Final = 10
@@ -211,7 +213,8 @@ class JobQueue(Replicated, Generic[_T]):
             backoff: The time, in seconds or as a timedelta, before the first retry. The delay doubles with each further
                 one, up to an hour.
             timeout: The time, in seconds or as a timedelta, after which an attempt has failed, or None for no limit.
-                Its worker is not interrupted. Time without a leader does not count.
+                Its worker is not interrupted. Time without a leader does not count. The attempt before the last one
+                only fails once its worker has renewed or lost its lease.
 
         Returns:
             The id of the job.
@@ -488,13 +491,30 @@ class JobQueue(Replicated, Generic[_T]):
         if held_id != job_id:
             return
         job = self._jobs[job_id]
-        context = self._context()
-        if context.uptime_us < deadline_us and not context.is_time_frozen:
-            delay = max((deadline_us - context.uptime_us) / 1e6, _TIMEOUT_RECHECK_MIN)
+        if not self._context().is_time_frozen and (delay := self._seconds_until_timeout(job, deadline_us)):
+            delay = max(delay, _TIMEOUT_RECHECK_MIN)
             job.timer = self.call_later(delay, self._time_out, lease, job_id, deadline_us)
             return
         error = f"timed out: the worker {job.worker} has exceeded {job.timeout:g} s, and may still be running it"
         self.done(lease, job_id, error)
+
+    def _seconds_until_timeout(self, job: JobRecord, deadline_us: int) -> float:
+        """Return 0 if a running job has timed out, or else the time after which to check again."""
+        transaction = cast(Transaction, source_of(self))
+        remaining_us = deadline_us - transaction.context.uptime_us
+        if remaining_us > 0:
+            return remaining_us / 1e6
+        if job.attempts + 1 != job.attempts_max:
+            return 0
+        # The job must become a suspect if its worker is dead, but not if it only hangs: a steady rate of hanging jobs
+        # would make the line grow without limit. Only a renewal after the deadline shows that the worker is alive.
+        lease = read_lease(transaction.space(LEASES), job.lease)
+        if lease is None:
+            return _RETRY_DELAY  # The timer for the end of the lease is about to fail the attempt.
+        renewed_us = lease.expires_us - lease.ttl_us
+        if renewed_us >= deadline_us:
+            return 0
+        return _RENEWAL_RECHECK * lease.ttl_us / 1e6
 
     def _context(self) -> Context:
         source = source_of(self)

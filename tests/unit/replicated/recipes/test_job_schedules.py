@@ -5,13 +5,15 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import pytest
 
-from support.inline_cluster import InlinePeer
+from support.inline_cluster import InlineMember, InlinePeer
 from zmqraft import Job, JobQueue
+from zmqraft.replicated.leader import clock
+from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.store.locks import LOCKS, Locks
 
 #: The test ends each lease itself, so none may expire.
@@ -20,11 +22,31 @@ FOREVER = 10**7
 IDLE_SECONDS = 20
 #: Every schedule ends long before this time, unless the queue is stuck.
 SECONDS_MAX = 6000
-#: These have staggered last attempts, an undecodable one, and one that returns after it was set aside.
-QUICK_SEEDS = (3, 6, 12)
+#: The run times of the jobs that do not kill their worker.
+HEALTHY_SECONDS = (0.5, 2, 9, 9, 200)
+#: These have timeouts that fire before the lease of a dead worker ends, and an undecodable last attempt.
+QUICK_SEEDS = (3, 8, 12)
 
 #: Something that happens over time. It yields the seconds until its next step.
 Actor = Iterator[float]
+
+
+@pytest.fixture(autouse=True)
+def uptime_follows_the_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(InlineMember, "now", InlineLeader.now)
+    # Virtual time passes in long steps, which are no stalls of the leader.
+    monkeypatch.setattr(clock, "UPTIME_STEP_MAX", FOREVER)
+    monkeypatch.setattr(clock, "_UPTIME_LEAD_MAX", FOREVER)
+
+
+def peer_with_real_timeouts(jobs: JobQueue) -> InlinePeer:
+    """Return a peer on which the timeouts of jobs follow the uptime and the leases, as in production."""
+    peer = InlinePeer(jobs)
+    leader = peer.cluster.leader
+    leader.services = replace(leader.services, is_time_frozen=False)
+    leader._start_executor(1)
+    leader.run()
+    return peer
 
 
 @dataclass
@@ -39,7 +61,7 @@ class Schedule:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.jobs: JobQueue = JobQueue()
-        self.peer = InlinePeer(self.jobs)
+        self.peer = peer_with_real_timeouts(self.jobs)
         self.locks = self.peer.client().options(object=LOCKS)
         self.now = 0.0
         self.numbers = itertools.count(1)
@@ -47,19 +69,27 @@ class Schedule:
         self.attempts = self.random.choice([2, 2, 3])
         #: The run time of each job that has neither finished nor been cancelled, by id.
         self.pending: dict[int, float] = {}
-        for _ in range(self.random.randint(4, 7)):
-            self.pending[self.put()] = self.random.choice([0.5, 9, 9, 200])
-        self.killer = self.random.choice([*self.pending])
-        self.pending[self.killer] = self.random.choice([5, 100])
+        count = self.random.randint(3, 6)
+        position = self.random.randint(0, count)
+        for _ in range(position):
+            self.put(self.random.choice(HEALTHY_SECONDS))
+        self.killer = self.put(self.random.choice([0.2, 5, 100]))
+        for _ in range(count - position):
+            self.put(self.random.choice(HEALTHY_SECONDS))
         #: The jobs that no worker can decode for their last attempt, as after a rollback.
         self.undecodable = {job_id for job_id in self.pending if self.random.random() < 0.2}
         #: The leases that hold a last attempt.
         self.last_attempts: set[int] = set()
 
-    def put(self) -> int:
+    def put(self, seconds: float) -> int:
+        """Add a job with this run time. It can only exceed its timeout once its worker is dead."""
         delay = self.random.choice([0, 0, 0, 3])
         backoff = self.random.choice([0, 1, 10])
-        return self.peer.apply(self.jobs.put, "x", delay=delay, attempts=self.attempts, backoff=backoff)
+        timeout = self.random.choice([None, seconds + 1, seconds + 3])
+        options = {"delay": delay, "attempts": self.attempts, "backoff": backoff, "timeout": timeout}
+        job_id = self.peer.apply(self.jobs.put, "x", **options)
+        self.pending[job_id] = seconds
+        return job_id
 
     def start(self, actor: Actor, delay: float) -> None:
         heapq.heappush(self.steps, (self.now + delay, next(self.numbers), actor))
@@ -105,6 +135,7 @@ class Schedule:
             yield self.pending[job.id]
             if not process.is_alive:
                 return
+            self.locks.apply(Locks.renew, lease)
             if job.id == self.killer:
                 self.kill(process)
                 return
@@ -129,6 +160,8 @@ class Schedule:
     def kill(self, process: Process) -> None:
         process.is_alive = False
         for lease in process.leases:
+            # Its timeout may pass the turn before its lease ends.
+            self.last_attempts.discard(lease)
             # Each worker has renewed its lease at another time.
             self.start(self.expire(lease), self.random.uniform(7.5, 10))
         self.start_process()
@@ -136,7 +169,6 @@ class Schedule:
     def expire(self, lease: int) -> Actor:
         self.locks.apply(Locks.release, lease)
         self.peer.pass_time(0)
-        self.last_attempts.discard(lease)
         yield from ()
 
     def admin(self) -> Actor:
@@ -152,3 +184,36 @@ class Schedule:
 )
 def test_only_a_job_that_kills_its_worker_becomes_a_dead_letter(seed: int) -> None:
     Schedule(seed).run()
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_timeout_before_the_last_attempt_waits_for_a_renewal_or_the_end_of_the_lease(is_alive: bool) -> None:
+    peer = peer_with_real_timeouts(jobs := JobQueue())
+    locks = peer.client().options(object=LOCKS)
+    leases = (1, 2)
+    for lease in leases:
+        peer.apply(jobs.put, "x", attempts=2, backoff=0, timeout=5)
+        locks.apply(Locks.grant, lease, 10)
+        peer.apply(jobs.take, lease)
+    peer.pass_time(4)
+    for lease in leases:
+        locks.apply(Locks.renew, lease)
+    peer.pass_time(2.5)
+    assert jobs.counts()["running"] == 2
+    if is_alive:
+        for lease in leases:
+            locks.apply(Locks.renew, lease)
+    peer.pass_time(2.5 if is_alive else 10)
+    # Jobs that only hang do not take turns, or a steady rate of them would make the line grow without limit.
+    ready = 2 if is_alive else 1
+    assert jobs.counts() == {"delayed": 2 - ready, "ready": ready, "running": 0, "dead": 0}
+
+
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_other_timeouts_do_not_wait_for_the_lease(attempts: int) -> None:
+    peer = peer_with_real_timeouts(jobs := JobQueue())
+    peer.apply(jobs.put, "x", attempts=attempts, timeout=5)
+    with peer.lease(ttl=600) as lease:
+        peer.apply(jobs.take, lease.id)
+        peer.pass_time(5.1)
+        assert jobs.counts()["running"] == 0

@@ -327,3 +327,15 @@ def test_suspect_that_is_set_aside_waits_for_its_turn(peer: InlinePeer, jobs: Jo
         assert awaited_queues(caught.value) == ("JobQueue._ready",)
         assert peer.apply(jobs.done, lease.id, long.id)
     assert drain(jobs, peer) == [("set aside", 2)]
+
+
+def test_suspect_that_was_set_aside_takes_the_turn_when_it_runs(peer: InlinePeer, jobs: JobQueue) -> None:
+    put_suspect(peer, jobs, "set aside")
+    with peer.lease(ttl=600) as lease:
+        peer.apply(jobs.take, lease.id)
+        peer.apply(jobs._give_back, lease.id, is_undecodable=True)
+        job = peer.apply(jobs.take, lease.id)
+        put_suspect(peer, jobs, "next")
+        assert drain(jobs, peer) == []
+        assert peer.apply(jobs.done, lease.id, job.id)
+    assert drain(jobs, peer) == [("next", 2)]
