@@ -21,8 +21,8 @@ from typing import Any
 #: data.
 RESYNC_REMEDY = (
     "if the other members have a leader (see zmqraft status), move the data directory away while this peer is stopped, "
-    "with any files of its state machine, and restart it to copy their data. Otherwise keep the directory, which may "
-    "hold the only copy (see zmqraft data recover --help)"
+    "with any files of its state machine and data on other disks, and restart it to copy their data. Otherwise keep "
+    "the directory, which may hold the only copy (see zmqraft data recover --help)"
 )
 #: The advice instead if damage has stopped a running peer. Only the next start can tell whether a resync is needed.
 RESTART_REMEDY = "keep the data and restart this peer: it repairs its files from other members, or says what to do"

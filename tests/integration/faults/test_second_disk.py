@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from zmqraft.server.offline.recover import Recovery, recover_offline
 from zmqraft.server.offline.restore import RestoredData, SnapshotHead, restore_offline
 from zmqraft.server.runtime.parts import RESTORING, open_log, open_persistence
 from zmqraft.storage import SnapshotFile
+from zmqraft.storage.recovery.verification import verify
 
 #: The names in a data directory, and their settings.
 SETTINGS = {"log": "data.log", "snap": "data.snapshot", "raft.pers": "data.raft", "state.pers": "data.state"}
@@ -271,3 +273,44 @@ def test_log_at_root_of_volume_is_refused(tmp_path: Path, real_disk: Path, is_li
         peer = stack.enter_context(SteadyCluster()).add(settings)
         for _ in range(2 * CAPACITY):
             peer.submit(b"update").result(WAIT_TIMEOUT_S)
+
+
+# --- advice -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def log_elsewhere(settings: Settings, disk: Path) -> Settings:
+    """A member whose log is on ``disk`` through its setting, so that the data directory shows no trace of it."""
+    shutil.move(settings.data.log_path, disk / "log")
+    settings = replace(settings, data=replace(settings.data, log=str(disk / "log")))
+    with contextlib.closing(open_persistence(settings)) as state, contextlib.closing(open_log(settings)) as log:
+        state.update_vote(1, None)
+        fill(log, 3)
+    return settings
+
+
+@pytest.mark.quick
+def test_resync_advice_covers_second_disk(log_elsewhere: Settings, disk: Path) -> None:
+    log_elsewhere.data.directory.rename(disk.with_name("old"))
+    with pytest.raises(ConfigurationError, match=r"move the data directory away.*data on other disks"):
+        build_peer(log_elsewhere)
+
+
+@pytest.mark.quick
+def test_verification_says_that_log_may_be_elsewhere(log_elsewhere: Settings) -> None:
+    (finding,) = [finding for report in verify(str(log_elsewhere.data.directory)) for finding in report.findings]
+    assert "data.log" in finding.text
+
+
+@pytest.mark.quick
+def test_unusable_path_may_be_missing_volume(
+    log_elsewhere: Settings, disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*_: object, **__: object) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    shutil.rmtree(disk)
+    # A service cannot write to the empty mount point, but permission bits would not stop root.
+    monkeypatch.setattr(os, "mkdir", deny)
+    with pytest.raises(ConfigurationError, match=r"data\.log.*disk is mounted"):
+        build_peer(log_elsewhere)

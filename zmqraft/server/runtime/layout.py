@@ -61,7 +61,9 @@ def lock_outside_data(data: DataSettings) -> Iterator[None]:
                 stack.enter_context(lock_directory(f"{target}.lock"))
             except ConfigurationError as error:
                 if not isinstance(error.__cause__, BlockingIOError):
-                    raise
+                    raise ConfigurationError(
+                        f"data.{name} leads to {target}; check that its disk is mounted ({error})"
+                    ) from error.__cause__
                 raise ConfigurationError(
                     f"{target} is in use by a peer with another data directory; let data.{name}, or the link {path}, "
                     "lead to a path of its own"

@@ -194,7 +194,11 @@ def _compare_state_and_log(
         reports.append(report)
     elif state.has_records and not log.has_files and not _is_log_being_replaced(fs, path):
         report = FileReport(PathKind.LOG, f"{path}/log")
-        report.add(FileProblem(Severity.BAD, "the log is missing, although this peer has been a cluster member"))
+        text = (
+            "the log is missing, although this peer has been a cluster member. If data.log names another path, ignore "
+            "this, and verify that path"
+        )
+        report.add(FileProblem(Severity.BAD, text))
         reports.append(report)
     elif state.term < log.last_term and not state.is_from_zmq_raft:
         state_path = f"{path}/raft.pers"
