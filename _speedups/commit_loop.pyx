@@ -38,6 +38,14 @@ An iteration has these steps. `_begin` runs the first two, and `_finish` the oth
 """
 
 cimport cython
+from cpython.pythread cimport (
+    WAIT_LOCK,
+    PyThread_acquire_lock,
+    PyThread_allocate_lock,
+    PyThread_free_lock,
+    PyThread_release_lock,
+    PyThread_type_lock,
+)
 from libc.math cimport INFINITY, ceil, fabs
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
@@ -68,10 +76,13 @@ from zmqraft._speedups.queues cimport (
     REQUEST_MESSAGE_ID,
     ApplyQueue,
     CommandQueue,
+    Frames,
     QueuedProposal,
     QueuedRequest,
     Read,
     ReadQueue,
+    Wakeup,
+    frames_of,
     free_read,
     free_request,
 )
@@ -285,6 +296,69 @@ cdef double quorum_value(double *values, int count) noexcept nogil:
 
 
 @cython.final
+cdef class Inbox:
+    """Passes a *direct* update from a thread of this process to the peer's thread; see local_updates.py.
+
+    It holds one message, so that calls that time out cannot pile up behind a stalled peer.
+
+    Args:
+        peer: Set when there is a new message.
+    """
+
+    cdef Wakeup _peer
+    # Protects _message. It is never held while Python code, such as a signal handler, can run.
+    cdef PyThread_type_lock _lock
+    cdef Frames *_message
+
+    def __cinit__(self, Wakeup peer not None):
+        self._peer = peer
+        self._lock = PyThread_allocate_lock()
+        if self._lock is NULL:
+            raise MemoryError()
+
+    def __dealloc__(self):
+        free(self._message)
+        if self._lock is not NULL:
+            PyThread_free_lock(self._lock)
+
+    def put(self, list frames not None):
+        """Store a message in the form in which the ROUTER would receive it. Return False if there is no room."""
+        cdef Frames *message = frames_of(frames)
+        PyThread_acquire_lock(self._lock, WAIT_LOCK)
+        cdef bint has_room = self._message is NULL
+        if has_room:
+            self._message = message
+        PyThread_release_lock(self._lock)
+        if has_room:
+            self._peer.notify()
+        else:
+            free(message)
+        return has_room
+
+    def take(self):
+        """Remove the message, and return its frames, or None if there is none. Only for the peer's thread."""
+        cdef Frames *message = self.peek()
+        if message is NULL:
+            return None
+        frames = [bytes_of(message.spans[position]) for position in range(message.count)]
+        self.clear()
+        return frames
+
+    cdef Frames *peek(self) noexcept nogil:
+        PyThread_acquire_lock(self._lock, WAIT_LOCK)
+        cdef Frames *message = self._message
+        PyThread_release_lock(self._lock)
+        return message
+
+    cdef void clear(self) noexcept nogil:
+        PyThread_acquire_lock(self._lock, WAIT_LOCK)
+        cdef Frames *message = self._message
+        self._message = NULL
+        PyThread_release_lock(self._lock)
+        free(message)
+
+
+@cython.final
 cdef class CommitLoop:
     """Runs iterations in place of a host's engine.
 
@@ -364,6 +438,7 @@ cdef class CommitLoop:
     cdef Follower _followers[LINKS_MAX]
     cdef int _follower_count
     cdef list _peers
+    cdef readonly Inbox inbox
     cdef RequestReader _reader
     cdef ReplyQueue _replies
     cdef CommandQueue _commands
@@ -401,6 +476,7 @@ cdef class CommitLoop:
         self._io = io
         self._is_stepped = is_stepped
         self._applier = host.apply_queue
+        self.inbox = Inbox(host.wakeup)
         self._apply_inline = host.apply_inline
         self._is_inline = host.machine.is_inline
         self._is_exclusive = host.machine.is_exclusive
@@ -469,7 +545,7 @@ cdef class CommitLoop:
             return False
         self._now = now
         self._wall_seconds = wall_seconds
-        if not self._receive(now):
+        if not self._receive(now) or not self._receive_direct_update():
             return False
         self._on_applied(self._applier.get_applied_index())
         now = self._io.now()
@@ -597,6 +673,19 @@ cdef class CommitLoop:
             if not is_handled:
                 return False
             self._io.consume()
+        return True
+
+    cdef inline bint _receive_direct_update(self) except -1 nogil:
+        """Empty the inbox, like `Host._receive_direct_update`. Return False if the engine must decide on the update."""
+        cdef Frames *message = self.inbox.peek()
+        if message is NULL:
+            return True
+        if not self._is_leader:
+            return False
+        self._limit_updates()
+        if not self._reader.offer_message(message.spans, message.count, stops_early=True):
+            return False
+        self.inbox.clear()
         return True
 
     cdef bint _is_authentic(self, Message *message) noexcept nogil:

@@ -33,6 +33,8 @@ class Calls(NamedTuple):
     watch: Callable[[str], Awaitable[AsyncIterator[object]]] | None = None
     #: Takes several keys, and writes `VALUE` to all of them in one call.
     update: Callable[[Sequence[str]], Awaitable[object]] | None = None
+    #: Like `put`, but runs the blocking API in a thread.
+    blocking_put: Callable[[str], Awaitable[object]] | None = None
 
 
 #: Opens a new connection.

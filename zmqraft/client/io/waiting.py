@@ -105,6 +105,13 @@ class InFlightLimit:
         return self._taken_count - self._released_count
 
     @property
+    def is_idle(self) -> bool:
+        """Whether nothing is in flight. Unlike `count`, this never misses an update of the calling thread."""
+        # In the other order, an update that another thread begins and finishes meanwhile would cancel one out.
+        released_count = self._released_count
+        return released_count == self._taken_count
+
+    @property
     def size(self) -> int:
         """The total size of the updates in flight, in bytes."""
         return self._taken_size - self._released_size

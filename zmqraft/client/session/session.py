@@ -324,7 +324,10 @@ class ClientSession:
     def _add(self, request: Request, now: float) -> None:
         """Accept a request. Send it if there is a leader, unless it is an update, which must wait for its turn."""
         if self.closed:
-            request.sink.set_exception(copy.copy(self._close_error))
+            if request.sent_at:
+                _fail_in_doubt(request, self._close_error)
+            else:
+                request.sink.set_exception(copy.copy(self._close_error))
             return
         request.live = True
         if not request.number:  # A request from `split` already has the number of its batch.
@@ -1124,12 +1127,17 @@ def _fail_in_doubt(request: Request, error: Exception) -> None:
         request.sink.set_exception(error)
         return
     for single in request.unbatch():
-        own_error = copy_for_call(error, single.id)
-        own_error.args = (
-            f"{str(error).removesuffix('.')}. An attempt with request id {single.id.hex()} may or may not have been "
-            "committed, so with another id, it could take effect twice.",
-        )
-        single.sink.set_exception(own_error)
+        single.sink.set_exception(in_doubt_error(error, single.id))
+
+
+def in_doubt_error(error: Exception, request_id: bytes) -> BaseException:
+    """Return a copy of an error for the caller of an update that may have taken effect nevertheless."""
+    own_error = copy_for_call(error, request_id)
+    own_error.args = (
+        f"{str(error).removesuffix('.')}. An attempt with request id {request_id.hex()} may or may not have been "
+        "committed, so with another id, it could take effect twice.",
+    )
+    return own_error
 
 
 class _Probe(ClusterInfoRequest):
