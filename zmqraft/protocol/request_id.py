@@ -21,6 +21,7 @@ __all__ = [
 #: The number of bytes after the timestamp.
 _VALUE_SIZE = 8
 _VALUE_COUNT = 1 << (8 * _VALUE_SIZE)
+_SINGLE_BYTES = [bytes([value]) for value in range(256)]
 
 
 def new_request_id(seconds: float | None = None) -> bytes:
@@ -45,7 +46,13 @@ def new_request_ids(count: int, seconds: float | None = None) -> list[bytes]:
     # The last id must not carry into the timestamp.
     value = min(value, _VALUE_COUNT - count)
     first = (int(seconds) & 0xFFFFFFFF) * _VALUE_COUNT + value
-    return [number.to_bytes(REQUEST_ID_SIZE, "big") for number in range(first, first + count)]
+    request_ids: list[bytes] = []
+    while missing_count := count - len(request_ids):
+        # `to_bytes` is slow, so ids that differ only in their last byte share a call.
+        high, low = divmod(first + len(request_ids), 256)
+        head = high.to_bytes(REQUEST_ID_SIZE - 1, "big")
+        request_ids += [head + last for last in _SINGLE_BYTES[low : low + missing_count]]
+    return request_ids
 
 
 def request_id_seconds(request_id: bytes) -> int:

@@ -38,6 +38,13 @@ def test_batch_counts_up_within_its_second(monkeypatch: pytest.MonkeyPatch, draw
     assert [made.hex() for made in new_request_ids(2, seconds=6)] == [f"00000006{value}" for value in values]
 
 
+@pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1000])
+@pytest.mark.parametrize("first", [0, 1, 0xFF, 0xFFFE])
+def test_batch_is_consecutive_across_carries(monkeypatch: pytest.MonkeyPatch, first: int, count: int) -> None:
+    monkeypatch.setattr(os, "urandom", first.to_bytes)
+    assert new_request_ids(count, seconds=0) == [value.to_bytes(12) for value in range(first, first + count)]
+
+
 def test_each_id_and_batch_draws_all_64_bits() -> None:
     singles = [new_request_id() for _ in range(100)]
     batches = [new_request_ids(3)[0] for _ in range(100)]
