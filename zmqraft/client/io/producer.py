@@ -20,7 +20,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias, Unpack
+from typing import Any, Final, TypeAlias, Unpack, cast
 
 from zmqraft._introspection import constructors_of
 from zmqraft._logging import get_logger
@@ -31,7 +31,7 @@ from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.requester import BATCH_SIZE_MAX, IN_FLIGHT_SIZE_MAX, Requester, new_session
-from zmqraft.client.session.requests import Request, update_request
+from zmqraft.client.session.requests import Request, UpdateRequest, update_request
 from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError, ProducerError, RequestTimeoutError
 from zmqraft.protocol.frames import encode_request_id
@@ -41,7 +41,7 @@ logger = get_logger("zmqraft.client")
 #: A full pipeline has at least this many batches, so that the producer and the leader work in parallel.
 _DEPTH_MIN: Final = 4
 
-#: (request id or None, data). It is a plain tuple, because creating an object for each update would be slower.
+#: (request id or None, data). The pipeline stores no such pairs, because they would keep the garbage collector busy.
 Update: TypeAlias = tuple[bytes | None, bytes]
 #: Callers that wait, by the number of their call. The pipeline removes a caller when its wait is over.
 Waiters: TypeAlias = dict[int, Signal]
@@ -50,14 +50,18 @@ Waiters: TypeAlias = dict[int, Signal]
 class _Batch:
     """Consecutive updates that share a request, and the sink of that request."""
 
-    __slots__ = ("_pipeline", "error", "last_index", "number", "request", "size", "updates")
+    __slots__ = ("_pipeline", "error", "last_index", "number", "own_ids", "request", "size")
 
-    def __init__(self, pipeline: Pipeline, request: Request, updates: Sequence[Update], number: int) -> None:
+    def __init__(
+        self, pipeline: Pipeline, request: UpdateRequest, own_ids: Sequence[bytes | None], size: int, number: int
+    ) -> None:
+        #: Holds the only copy of the data.
         self.request = request
-        self.updates = updates
+        #: For each update, the request id that its caller has passed, or None.
+        self.own_ids = own_ids
+        self.size = size
         #: The number of the call that has sent the first update.
         self.number = number
-        self.size = _size_of(updates)
         #: The log index of the last update, or 0 until it is committed.
         self.last_index = 0
         self.error: BaseException | None = None
@@ -73,8 +77,8 @@ class _Batch:
         self._pipeline.on_error(self)
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
-        pairs = zip(requests, self.updates, strict=True)
-        parts = [_Batch(self._pipeline, request, [update], self.number) for request, update in pairs]
+        pairs = zip(cast("Sequence[UpdateRequest]", requests), self.own_ids, strict=True)
+        parts = [_Batch(self._pipeline, single, [own_id], len(single.data), self.number) for single, own_id in pairs]
         self._pipeline.replace(self, parts)
         return requests
 
@@ -85,9 +89,8 @@ class _Batch:
     def to_resend(self) -> Sequence[Update]:
         """Return the updates, with the ids that a peer may have seen."""
         is_transmitted = self.request.known_ids is None
-        if not is_transmitted:
-            return self.updates
-        return [(used_id, data) for used_id, (_, data) in zip(self.request.request_ids, self.updates, strict=True)]
+        request_ids = self.request.request_ids if is_transmitted else self.own_ids
+        return [*zip(request_ids, self.request.payloads(), strict=True)]
 
 
 class Pipeline:
@@ -99,8 +102,8 @@ class Pipeline:
     def __init__(self, requester: Requester) -> None:
         #: Numbers the calls, so that a flush can tell which updates precede it.
         self.numbers = itertools.count()
-        #: The updates that have no batch yet, by number. None keeps the place of a task that waits.
-        self.queued: dict[int, Update | None] = {}
+        #: The data of the updates that have no batch yet, by number. None keeps the place of a task that waits.
+        self.queued: dict[int, bytes | None] = {}
         #: The callers that wait for capacity.
         self.senders: Waiters = {}
         #: The callers that wait for all updates with lower numbers.
@@ -123,6 +126,8 @@ class Pipeline:
         self._batch_count_max = min(max(self._count_max // _DEPTH_MIN, 1), UPDATES_MAX)
         self._data_size_max = requester.options.data_size_max
         self._process_id = os.getpid()
+        # The request ids that callers have passed, by number. An id has no effect until its data is in `queued`.
+        self._own_ids: dict[int, bytes] = {}
         self._batches: list[_Batch] = []
         # The totals of `_batches`.
         self._started_count = 0
@@ -159,16 +164,32 @@ class Pipeline:
 
     def try_join(self, data: object) -> bool:
         """Accept plain data if it can join queued updates, whose callers have made the costly check of the process."""
-        if self.queued and type(data) is bytes and 0 < len(data) <= self._data_size_max:
-            return self.try_put((None, data))
-        return False
+        # This is `try_put` with its calls inlined, because they would dominate the cost of a typical ``send``.
+        if type(data) is not bytes or not 0 < len(data) <= self._data_size_max:
+            return False
+        if self.refuses_sends or not 0 < len(self.queued) < self._count_max - self._started_count:
+            return False
+        if self._queued_size + self._started_size >= IN_FLIGHT_SIZE_MAX:
+            return False
+        number = next(self.numbers)
+        try:
+            self._queued_size += len(data)
+            self.queued[number] = data
+            is_late: bool = self.refuses_sends  # See `put`.
+            return not (is_late and self.queued.pop(number, None))
+        finally:
+            if self._scheduled_at_count != self._step_count:
+                self.schedule()
 
     def put(self, number: int, update: Update) -> bool:
         """Accept an update, and return True. Return False if it comes too late."""
         has_place = number in self.queued
+        own_id, data = update
+        if own_id is not None:
+            self._own_ids[number] = own_id
         try:
-            self._queued_size += len(update[1])
-            self.queued[number] = update
+            self._queued_size += len(data)
+            self.queued[number] = data
             # The I/O thread reads these flags before the queue. So either it finds the update, or this call sees a
             # flag. If both happen, whoever removes the update decides.
             is_late = self.is_queue_frozen if has_place else self.refuses_sends
@@ -241,19 +262,20 @@ class Pipeline:
         flushers = self.flushers.copy()
         self._confirm()
         queued = self.queued.copy()
-        if not self._has_failed_batch:
-            self._start_queued(queued, now)
+        ready = [] if self._has_failed_batch else [*itertools.takewhile(queued.get, queued)]
+        self._start_queued(ready, now)
+        remaining = [*itertools.islice(queued, len(ready), None)]
         has_failed = self._batches and self._batches[0].error is not None
-        is_complete = refuses_sends and not self._batches and not queued
+        is_complete = refuses_sends and not self._batches and not remaining
         if has_failed or is_complete:
             self._end(ClosedError("the producer is closed"))
             self._requester.close()
             return
-        oldest = self._batches[0].number if self._batches else next(iter(queued), math.inf)
+        oldest = self._batches[0].number if self._batches else next(iter(remaining), math.inf)
         _wake(self.flushers, [number for number in flushers if number < oldest])
         free_count = self._count_max - self._started_count
         if free_count > 0 and self._started_size < IN_FLIGHT_SIZE_MAX and not self._has_failed_batch:
-            first_excess = next(itertools.islice(queued, free_count, None), math.inf)
+            first_excess = next(itertools.islice(remaining, free_count, None), math.inf)
             _wake(self.senders, [*itertools.takewhile(lambda number: number < first_excess, senders)])
 
     def _confirm(self) -> None:
@@ -263,40 +285,39 @@ class Pipeline:
         for batch in confirmed:
             # A repeated request id has the index of its first entry.
             self.last_index = max(self.last_index, batch.last_index)
-            self._started_count -= len(batch.updates)
+            self._started_count -= len(batch.own_ids)
             self._started_size -= batch.size
             batch.release()
 
-    def _start_queued(self, queued: dict[int, Update | None], now: float) -> None:
-        """Start the updates before the first waiting task, and remove them from ``queued``, a copy of the queue."""
-        numbers = [*itertools.takewhile(queued.get, queued)]
+    def _start_queued(self, numbers: Sequence[int], now: float) -> None:
+        """Move updates from the queue into batches. No waiting task may precede them."""
         for start in range(0, len(numbers), self._batch_count_max):
             part = numbers[start : start + self._batch_count_max]
             # Count them before they leave the queue, so that callers never see too much capacity.
             self._started_count += len(part)
-            updates = self._take(part)
-            self._started_count -= len(part) - len(updates)
-            if updates:
-                self._start(updates, part[0], now)
-        for number in numbers:
-            del queued[number]
-        self._queued_size = _size_of([*filter(None, self.queued.copy().values())])
+            own_ids, payloads = self._take(part)
+            self._started_count -= len(part) - len(payloads)
+            if payloads:
+                self._start(own_ids, payloads, part[0], now)
+        self._queued_size = sum(map(len, filter(None, self.queued.copy().values())))
 
-    def _take(self, numbers: Sequence[int]) -> list[Update]:
-        """Remove and return queued updates, except those that their callers have taken back."""
-        return [update for number in numbers if (update := self.queued.pop(number, None))]
+    def _take(self, numbers: Sequence[int]) -> tuple[list[bytes | None], list[bytes]]:
+        """Remove queued updates, and return their own ids and data. Skip those that their callers have taken back."""
+        payloads = [*map(self.queued.pop, numbers, itertools.repeat(None))]
+        own_ids = map(self._own_ids.pop, numbers, itertools.repeat(None))
+        return [*itertools.compress(own_ids, payloads)], [*filter(None, payloads)]
 
-    def _start(self, updates: Sequence[Update], number: int, now: float) -> None:
+    def _start(self, own_ids: Sequence[bytes | None], payloads: Sequence[bytes], number: int, now: float) -> None:
         """Send updates as one batch, or in halves if they are too large."""
-        half = len(updates) // 2
-        if half and _size_of(updates) > BATCH_SIZE_MAX:
-            self._start(updates[:half], number, now)
-            self._start(updates[half:], number, now)
+        size = sum(map(len, payloads))
+        half = len(payloads) // 2
+        if half and size > BATCH_SIZE_MAX:
+            self._start(own_ids[:half], payloads[:half], number, now)
+            self._start(own_ids[half:], payloads[half:], number, now)
             return
-        own_ids, payloads = zip(*updates, strict=True)
         request = update_request(self._session.secret, own_ids, payloads)
         request.known_ids = set(own_ids)
-        batch = _Batch(self, request, updates, number)
+        batch = _Batch(self, request, own_ids, size, number)
         self._batches.append(batch)
         self._started_size += batch.size
         if not self._has_failed_batch:  # The session may have refused the previous batch at once.
@@ -311,7 +332,8 @@ class Pipeline:
         self.refuses_sends = True
         self._confirm()
         unconfirmed = [update for batch in self._batches for update in batch.to_resend()]
-        unconfirmed += self._take([number for number, update in self.queued.copy().items() if update])
+        own_ids, payloads = self._take([number for number, data in self.queued.copy().items() if data])
+        unconfirmed += zip(own_ids, payloads, strict=True)
         if unconfirmed or not was_closing:
             # A refusal is the cause only if it concerns the first unconfirmed update, which the owner may then drop.
             first_error = self._batches[0].error if self._batches else None
@@ -327,10 +349,6 @@ class Pipeline:
         self.has_outcome = True
         for waiters in (self.senders, self.flushers, self.closers):
             _wake(waiters, [*waiters.copy()])
-
-
-def _size_of(updates: Sequence[Update]) -> int:
-    return sum([len(data) for _, data in updates])
 
 
 def _wake(waiters: Waiters, numbers: Sequence[int]) -> None:

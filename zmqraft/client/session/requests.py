@@ -359,6 +359,10 @@ class UpdateRequest(Request):
     def request_ids(self) -> Sequence[bytes]:
         return [self.id]
 
+    def payloads(self) -> list[bytes]:
+        """Return the data of each update."""
+        return [self.data]
+
 
 class BatchSink(ResultSink, Protocol):
     """Receives the outcome of a batch. The result is a sequence with one outcome per item."""
@@ -395,12 +399,14 @@ class BatchUpdateRequest(UpdateRequest):
     def request_ids(self) -> Sequence[bytes]:
         return self._request_ids
 
+    def payloads(self) -> list[bytes]:
+        table, data = self.frames[-2:]
+        return [update.data for update in unpack(0, table, data)]
+
     def renew_ids(self) -> None:
         known_ids = self.known_ids or ()
         self._request_ids = assign_ids([each if each in known_ids else None for each in self._request_ids])
-        *head, table, data = self.frames
-        payloads = [update.data for update in unpack(0, table, data)]
-        self.frames = [*head, *pack_updates(zip(self._request_ids, payloads, strict=True))]
+        self.frames = [*self.frames[:-2], *pack_updates(zip(self._request_ids, self.payloads(), strict=True))]
 
     def new_single(self, secret: bytes, request_id: bytes, data: bytes) -> UpdateRequest:
         """Return the request for one of the updates, when the batch is split."""
@@ -447,7 +453,7 @@ def assign_ids(own_ids: Sequence[bytes | None]) -> list[bytes]:
     return [own_id or new_id for own_id, new_id in zip(own_ids, new_ids, strict=True)]
 
 
-def update_request(secret: bytes, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> Request:
+def update_request(secret: bytes, own_ids: Sequence[bytes | None], payloads: Sequence[bytes]) -> UpdateRequest:
     """Return the request for one or more updates whose callers get their indexes."""
     request_ids = assign_ids(own_ids)
     if len(payloads) == 1:
