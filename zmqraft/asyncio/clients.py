@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from sys import get_asyncgen_hooks
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, cast, overload
 
@@ -369,8 +370,13 @@ class ZmqRaftProducer(ProducerBase):
         """
         must_yield = monotonic() >= self._time_slice.ends_at
         is_plain = request_id is None and timeout is None and not must_yield
-        if is_plain and asyncio.get_running_loop() is self._loop and self._pipeline.try_join(data):
-            return
+        if is_plain:
+            # In Python 3.11, `get_running_loop` makes a system call, so look first at the hook that a loop installs
+            # in its thread while it runs (PEP 525). A forked child inherits the hook, and is refused by `try_join`.
+            hook_owner = getattr(get_asyncgen_hooks().firstiter, "__self__", None)
+            is_own_loop = hook_owner is self._loop or asyncio.get_running_loop() is self._loop
+            if is_own_loop and self._pipeline.try_join(data):
+                return
         update = self._new_update(data, request_id, timeout)
         if not must_yield and self._pipeline.try_put(update):
             return

@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import gc
 import itertools
+import math
 import pickle
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -263,6 +265,39 @@ def test_other_event_loop_is_refused_but_can_close(scripted: FakePeers) -> None:
     assert logged(scripted) == [b"0"]
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("own_loop", ["stopped", "in this thread", "moved to another thread"])
+def test_other_event_loop_cannot_join_queued_updates(scripted: FakePeers, own_loop: str) -> None:
+    async def create() -> zmqraft.asyncio.ZmqRaftProducer:
+        producer = zmqraft.asyncio.ZmqRaftProducer(scripted.urls, secret=SECRET)
+        producer._time_slice.ends_at = math.inf  # After a time slice, a call would get the full check anyway.
+        producer._driver.post(lambda _: may_continue.wait())  # The update stays queued.
+        await producer.send(b"0")
+        return producer
+
+    def intrude() -> None:
+        with pytest.raises(RuntimeError, match="another event loop"):
+            asyncio.run(producer.send(b"intruder"))
+
+    may_continue = threading.Event()
+    with contextlib.closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as executor:
+        producer = loop.run_until_complete(create())
+        try:
+            if own_loop == "stopped":
+                intrude()
+            elif own_loop == "in this thread":
+                loop.run_until_complete(loop.run_in_executor(executor, intrude))
+            else:
+                executor.submit(loop.run_forever)
+                asyncio.run_coroutine_threadsafe(producer.send(b"1"), loop).result()
+                intrude()
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            may_continue.set()
+            asyncio.run(producer.close())
+    assert logged(scripted) == numbers(2 if own_loop == "moved to another thread" else 1)
+
+
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_interrupt_at_any_line_of_send_loses_neither_capacity_nor_updates(scripted: FakePeers) -> None:
     def trace(*_: object) -> Any:
@@ -446,6 +481,28 @@ else:
     assert result.stdout.count("does not survive a fork") == 3
     assert result.stderr.count("1 update(s) pending") == 1
     assert "Traceback" not in result.stderr
+
+
+@pytest.mark.quick
+def test_task_that_forks_cannot_join_queued_updates_in_the_child(tmp_path: Path) -> None:
+    code = f"""
+import asyncio, math, os, threading, zmqraft.asyncio
+async def main():
+    producer = zmqraft.asyncio.ZmqRaftProducer({free_url()!r})
+    producer._time_slice.ends_at = math.inf
+    producer._driver.post(lambda _: threading.Event().wait())  # The update stays queued.
+    await producer.send(b"0")
+    if os.fork():
+        os.wait()
+    else:
+        try:
+            await producer.send(b"1")
+        except zmqraft.ClosedError as error:
+            print(error, flush=True)
+    os._exit(0)
+asyncio.run(main())
+"""
+    assert "does not survive a fork" in run_python(code, tmp_path).stdout
 
 
 def test_local_cluster_abandons_its_producers() -> None:
