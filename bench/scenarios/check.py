@@ -41,6 +41,7 @@ from bench.scenarios.calls import (
     delayed_follower_writes,
 )
 from bench.scenarios.operations import measure_speedups
+from bench.scenarios.producer_costs import bytes_per_pending_update, calls_per_send
 from bench.scenarios.streaming import SMALL_SIZE, make_entry, read_backlog
 from bench.systems.baseline import Baseline
 from bench.systems.streams import PlainLog
@@ -111,6 +112,8 @@ def check_counts(directory: Path) -> list[str]:
     """Print the counts of Python calls and commands, and describe those that exceed their limit."""
     rows = [
         ("executor calls per overwrite with a ttl", 20, calls_per_ttl_overwrite()),
+        ("producer's calls per send", 2, calls_per_send()),
+        ("producer's bytes per pending update", 290, bytes_per_pending_update()),
         ("commands per job in a backlog", 1.1, commands_per_job(directory)),
         ("applier's batches per put", 0.4, batches_per_put(directory)),
         ("fraction of a follower's writes with a delayed commit notice", 0.25, delayed_follower_writes(directory)),
