@@ -83,13 +83,51 @@ cdef extern from *:
     }
 
     #ifdef ZR_CRC_HARDWARE
-    ZR_CRC_TARGET static uint32_t zr_crc_hardware(uint32_t crc, const unsigned char *data, size_t size)
+    /* A CRC instruction takes up to three cycles, but an independent one can start in each cycle. So long data is split
+       into blocks of three lanes, whose CRCs are computed side by side. This is the size of a lane, in bytes. */
+    #define ZR_CRC_LANE 2048
+
+    /* For each bit of a CRC, the CRC that results if only this bit is set and a lane of zeros follows. */
+    static uint32_t zr_crc_shifted_bits[32];
+
+    static void zr_crc_prepare_lanes(void)
+    {
+      static const unsigned char zeros[ZR_CRC_LANE] = {0};
+      int bit;
+      for (bit = 0; bit < 32; bit++)
+        zr_crc_shifted_bits[bit] = zr_crc_software(1u << bit, zeros, ZR_CRC_LANE);
+    }
+
+    /* Continue `crc` with a lane whose own CRC, starting from 0, is `lane_crc`. This works because a CRC is linear. */
+    static uint32_t zr_crc_combine(uint32_t crc, uint32_t lane_crc)
+    {
+      int bit;
+      for (bit = 0; bit < 32; bit++)
+        lane_crc ^= zr_crc_shifted_bits[bit] & (0u - (crc >> bit & 1));
+      return lane_crc;
+    }
+
+    static inline uint64_t zr_crc_word(const unsigned char *data)
     {
       uint64_t word;
-      for (; size >= 8; data += 8, size -= 8) {
-        memcpy(&word, data, 8);
-        crc = ZR_CRC_8(crc, word);
+      memcpy(&word, data, 8);
+      return word;
+    }
+
+    ZR_CRC_TARGET static uint32_t zr_crc_hardware(uint32_t crc, const unsigned char *data, size_t size)
+    {
+      for (; size >= 3 * ZR_CRC_LANE; data += 3 * ZR_CRC_LANE, size -= 3 * ZR_CRC_LANE) {
+        uint32_t first = crc, second = 0, third = 0;
+        size_t offset;
+        for (offset = 0; offset < ZR_CRC_LANE; offset += 8) {
+          first = ZR_CRC_8(first, zr_crc_word(data + offset));
+          second = ZR_CRC_8(second, zr_crc_word(data + ZR_CRC_LANE + offset));
+          third = ZR_CRC_8(third, zr_crc_word(data + 2 * ZR_CRC_LANE + offset));
+        }
+        crc = zr_crc_combine(zr_crc_combine(first, second), third);
       }
+      for (; size >= 8; data += 8, size -= 8)
+        crc = ZR_CRC_8(crc, zr_crc_word(data));
       for (; size > 0; data++, size--)
         crc = ZR_CRC_1(crc, *data);
       return crc;
@@ -112,8 +150,10 @@ cdef extern from *:
             ^ zr_crc_table[0][zr_crc_table[bit - 1][number] & 255];
       zr_crc = zr_crc_software;
     #ifdef ZR_CRC_HARDWARE
-      if (hardware && zr_crc_has_hardware())
+      if (hardware && zr_crc_has_hardware()) {
+        zr_crc_prepare_lanes();
         zr_crc = zr_crc_hardware;
+      }
     #else
       (void) hardware;
     #endif

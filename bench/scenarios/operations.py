@@ -102,6 +102,7 @@ class Operations:
             "checksums: verify",
             lambda: checksums.count_matching(1, data, ends, slots, 0, ENTRY_COUNT),
         )
+        yield "checksums: compute as one large entry", lambda: checksums.crc32c(data)
 
     def _router_operations(self) -> Iterator[tuple[str, Operation]]:
         loop = build_module("router", self._build)

@@ -45,6 +45,26 @@ def test_known_values(checksums: ModuleType, data: bytes, value: int) -> None:
         assert checksums.crc32c(memoryview(data)[cut:], checksums.crc32c(bytearray(data[:cut]))) == value
 
 
+#: `ZR_CRC_LANE` in checksums.pyx. The hardware CRC processes blocks of three lanes.
+LANE_SIZE = 2048
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+@pytest.mark.parametrize("alignment", range(8))
+def test_compiled_matches_fallback_around_lane_boundaries(checksums: ModuleType, alignment: int) -> None:
+    random = Random(alignment)
+    data = memoryview(random.randbytes(alignment + 11 * LANE_SIZE))[alignment:]
+    initial = random.getrandbits(32)
+    fallback = build_module("checksums", PURE)
+    expected = initial
+    previous_size = 0
+    for boundary in range(LANE_SIZE, len(data), LANE_SIZE):
+        for size in range(boundary - 9, boundary + 10):
+            expected = fallback.crc32c(data[previous_size:size], expected)
+            previous_size = size
+            assert checksums.crc32c(data[:size], initial) == expected, size
+
+
 def test_checksum_is_bound_to_position(checksums: ModuleType, build: str) -> None:
     entries = [make_entry(index, 3, b"x" * (index % 40 + 1)) for index in range(11, 31)]
     batch = build_module("log_index", build).EntryBatch.from_entries(entries)
