@@ -12,7 +12,8 @@ import ctypes
 import zmq
 from zmq.backend.cython import _zmq
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.number cimport PyNumber_Index
 from libc.errno cimport EAGAIN, EINTR
 from libc.stdint cimport int64_t, uint64_t, uintptr_t
@@ -149,6 +150,22 @@ cdef bytes _take(zmqraft_msg_t *message):
     return frame
 
 
+cdef _contiguous(frame):
+    """Return a view of a buffer, or a copy if the buffer has gaps."""
+    view = memoryview(frame)
+    return view if view.c_contiguous else bytes(view)
+
+
+cdef int _send_buffer(void *socket, frame, bint more) except -1:
+    """Like `send_frame`, for a contiguous buffer. libzmq gets a copy, so it never refers to the buffer."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(frame, &view, PyBUF_SIMPLE)
+    try:
+        return send_frame(socket, view.buf, view.len, more)
+    finally:
+        PyBuffer_Release(&view)
+
+
 def receive_messages(socket, count_max):
     """Return up to ``count_max`` queued messages."""
     cdef void *handle = handle_of(socket)
@@ -180,19 +197,17 @@ def send_message(socket, frames, EntryBatch entries=None, *, bint more=False):
     """
     cdef void *handle = handle_of(socket)
     # Convert all frames first. If a later one raised an exception, the message would be half sent.
-    cdef list parts = [frame if type(frame) is bytes else bytes(memoryview(frame)) for frame in frames]
+    cdef list parts = [frame if type(frame) is bytes else _contiguous(frame) for frame in frames]
     cdef Py_ssize_t last = len(parts) - 1
     cdef Py_ssize_t position
     cdef bint has_next
     cdef Py_ssize_t count = entries.count if entries is not None else 0
     cdef uint64_t start, end
-    cdef bytes data
     if last < 0:
         raise ValueError("a message must have at least one frame before its entries")
     for position in range(last + 1):
-        data = parts[position]
         has_next = position < last or count > 0 or more
-        if not send_frame(handle, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), has_next):
+        if not _send_buffer(handle, parts[position], has_next):
             return False
     for position in range(count):
         start = entries.offsets[position] - entries.offsets[0]

@@ -26,7 +26,11 @@ def receive_messages(socket: zmq.Socket[bytes], count_max: int) -> list[list[byt
 
 
 def send_message(
-    socket: zmq.Socket[bytes], frames: Sequence[bytes], entries: EntryBatch | None = None, *, more: bool = False
+    socket: zmq.Socket[bytes],
+    frames: Sequence[bytes | memoryview],
+    entries: EntryBatch | None = None,
+    *,
+    more: bool = False,
 ) -> bool:
     """Send ``frames``, followed by one frame per entry. With ``more``, the caller must send the remaining frames.
 

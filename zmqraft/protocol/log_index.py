@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from zmqraft._accel import EXTENSIONS
 
 if TYPE_CHECKING or not EXTENSIONS:
-    from zmqraft.protocol._log_index import BatchBuilder, EntryBatch, table_bytes
+    from zmqraft.protocol._log_index import BatchBuilder, EntryBatch, encode_updates, table_bytes
 else:
-    from zmqraft._speedups.log_index import BatchBuilder, EntryBatch, table_bytes
+    from zmqraft._speedups.log_index import BatchBuilder, EntryBatch, encode_updates, table_bytes
 
-__all__ = ["BatchBuilder", "EntryBatch", "table_bytes"]
+__all__ = ["BatchBuilder", "EntryBatch", "encode_updates", "table_bytes"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -105,6 +106,17 @@ def test_packed_append_is_retried_unpacked() -> None:
     cluster.run(1.0)
     assert cluster.leader() is leader
     check_logs_are_equal(cluster)
+
+
+def test_packed_append_does_not_copy_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, (leader, _) = started(2)
+    cluster.run(1.0)
+    send = Mock(wraps=cluster.send)
+    monkeypatch.setattr(cluster, "send", send)
+    ids = [cluster.update(leader.id, b"%d" % number) for number in range(10)]
+    cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in ids))
+    messages = [action.message for call in send.call_args_list for action in call.args[1]]
+    assert {type(frames[-1]) for frames, _ in messages if frames[1] == PACKED_APPEND} == {memoryview}
 
 
 @pytest.mark.slow

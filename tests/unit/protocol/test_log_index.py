@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import tracemalloc
 from array import array
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
@@ -13,8 +14,10 @@ import pytest
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol.frames import encode_entry
 from zmqraft.protocol.log_index import EntryBatch
+from zmqraft.protocol.packing import pack, pack_view
 
 ID = bytes(range(12))
+LARGE = 1 << 20
 FRAMES = [encode_entry(ID, 0, term, b"x" * size) for term, size in ((1, 1), (1, 9), (2, 3), (5, 4), (5, 100))]
 
 
@@ -33,9 +36,36 @@ def test_finish_resets_builder(log_index: ModuleType) -> None:
     assert batch.frames() == FRAMES
 
 
+def test_encode_updates(log_index: ModuleType) -> None:
+    updates = [(ID, b"1"), (bytearray(12), memoryview(b"22")), (ID, bytes(70_000))]
+    batch = EntryBatch.from_frames(1, [encode_entry(request_id, 0, 0, data) for request_id, data in updates])
+    assert list(log_index.encode_updates(iter(updates))) == pack(batch)
+    assert log_index.encode_updates([]) == (b"", b"")
+    for invalid in [(ID, b""), (ID[1:], b"x"), (ID, "text")]:
+        with pytest.raises(LocalProtocolError):
+            log_index.encode_updates([(ID, b"x"), invalid])
+
+
+def test_packed_view_is_no_copy_and_keeps_its_batch_alive() -> None:
+    batch = EntryBatch.from_frames(1, [encode_entry(ID, 0, 1, bytes([number]) * LARGE) for number in range(3)])
+    expected = pack(batch.slice(2, 3))
+    tracemalloc.start()
+    try:
+        table, view = pack_view(batch.slice(2, 3))
+        _, peak_size = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_size < LARGE
+    del batch
+    gc.collect()
+    assert view.readonly
+    assert [table, bytes(view)] == expected
+
+
 def test_map_updates_continues_after_an_error(log_index: ModuleType) -> None:
     builder = log_index.BatchBuilder()
-    builder.append_updates([(ID, b"1"), (ID, b"bad"), (bytes(12), memoryview(b"3"))])
+    for request_id, data in [(ID, b"1"), (ID, b"bad"), (bytes(12), b"3")]:
+        builder.append_entry(request_id, 0, 0, data)
     builder.append_entry(ID, 2, 0, b"no update")
     batch = builder.finish(1)
     assert batch.slice(2, 3).request_ids() == [ID, bytes(12)]

@@ -61,7 +61,7 @@ class Operations:
     def draw(self) -> Operation:
         make = [self._frames, self._buffer, self._table, self._join, self._finish, self._pass_on]
         ask = [self._method, self._method, self._attribute, self._equal, self._table_bytes, self._entries]
-        build = [self._append_entry, self._append_frame, self._append_updates]
+        build = [self._append_entry, self._append_frame, self._encode_updates]
         return self._rng.choice([*make, *ask, *ask, *build, *build, *build])()
 
     # --- values -----------------------------------------------------------------------------------------------------
@@ -194,9 +194,9 @@ class Operations:
             given[self._rng.randrange(4)] = self._rng.choice(HOSTILE)
         return lambda build: (build.builder.append_entry(*given), len(build.builder), build.builder.size)
 
-    def _append_updates(self) -> Operation:
+    def _encode_updates(self) -> Operation:
         updates = [[self._or_hostile(self._rng.randbytes(size)) for size in (12, 9)] for _ in range(2)]
-        return lambda build: (build.builder.append_updates(updates), len(build.builder), build.builder.size)
+        return lambda build: build.module.encode_updates(updates)
 
     def _append_frame(self) -> Operation:
         frame = self._or_hostile(self._entry_bytes())

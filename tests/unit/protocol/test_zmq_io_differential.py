@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Iterator
 from random import Random
 from types import ModuleType
@@ -113,3 +114,20 @@ def test_builds_are_equivalent(build: str, seed: int, pairs: list[Pair]) -> None
         refused += expected == (bool, False)
         received += expected[0] is list and bool(expected[1])
     assert min(raised, refused, received) > OPERATIONS / 100
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+def test_view_is_copied_only_by_libzmq(build: str, pairs: list[Pair]) -> None:
+    _, pair = pairs
+    data = bytearray(b"x" * (1 << 20))
+    tracemalloc.start()
+    try:
+        assert pair.zmq_io.send_message(pair.dealer, [memoryview(data)])
+        _, peak_size = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_size < len(data)
+    expected = bytes(data)
+    # This raises BufferError if a view is still held.
+    data.clear()
+    assert pair.router.recv_multipart()[1] == expected

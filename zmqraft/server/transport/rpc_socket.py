@@ -20,7 +20,7 @@ from zmqraft.protocol.connections import with_descriptor
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import ConnectionState, Failure, OutgoingConnection, SocketPoller
 from zmqraft.protocol.zmq_io import receive_messages, send_message
-from zmqraft.server.engine.peers.remote_peer import Message
+from zmqraft.server.engine.peers.remote_peer import WireMessage
 
 logger = get_logger(__name__)
 
@@ -77,7 +77,7 @@ class ZmqRpcSocket(OutgoingConnection):
         super().__init__(zmq.DEALER, context, url, keys=keys, options=options, watcher=watcher)
         self.is_learner = is_learner
         self._routing_id = routing_id
-        self._pending: deque[Message] = deque(maxlen=_PENDING_MAX)
+        self._pending: deque[WireMessage] = deque(maxlen=_PENDING_MAX)
         # The socket, while it is connected.
         self._connected_socket: zmq.Socket[bytes] | None = None
         # The monotonic time since which the link has been disconnected, or math.inf while it is connected.
@@ -139,7 +139,9 @@ class ZmqRpcSocket(OutgoingConnection):
         self._connected_socket = None
         super()._close_socket()
 
-    def send(self, frames: Sequence[bytes], entries: EntryBatch | None = None, *, keep: bool = False) -> bool:
+    def send(
+        self, frames: Sequence[bytes | memoryview], entries: EntryBatch | None = None, *, keep: bool = False
+    ) -> bool:
         """Send a message without blocking.
 
         The first message sent before the connection is established is always queued.
@@ -159,7 +161,7 @@ class ZmqRpcSocket(OutgoingConnection):
             self._pending.append((list(frames), entries))
         return False
 
-    def _send(self, frames: Sequence[bytes], entries: EntryBatch | None) -> bool:
+    def _send(self, frames: Sequence[bytes | memoryview], entries: EntryBatch | None) -> bool:
         if self._connected_socket is None or not send_message(self._connected_socket, frames, entries):
             return False
         # Expect a response only to the RPCs of zmq-raft, whose types are one byte long. The types of zmqraft's

@@ -36,7 +36,7 @@ from zmqraft.protocol.url import is_loopback
 from zmqraft.server.engine.clients.router import RequestReader
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.engine.peers.remote_peer import Message
+from zmqraft.server.engine.peers.remote_peer import WireMessage
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
@@ -394,7 +394,7 @@ class PeerSockets:
             else:
                 self.send_to(link, action.message, action.keep)
 
-    def send_to(self, link: ZmqRpcSocket, message: Message, keep: bool) -> None:
+    def send_to(self, link: ZmqRpcSocket, message: WireMessage, keep: bool) -> None:
         """Send a message on a link. With ``keep``, queue it until the link is writable."""
         frames, entries = message
         is_sent = link.send(frames, entries, keep=keep)

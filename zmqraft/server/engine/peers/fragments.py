@@ -23,9 +23,9 @@ _FRAMES_MAX = 65536
 class OutgoingFragments:
     """A request that is being sent in fragments. The first fragment is empty and measures the link's latency."""
 
-    def __init__(self, message_id: bytes, frames: Sequence[bytes]) -> None:
+    def __init__(self, message_id: bytes, frames: Sequence[bytes | memoryview]) -> None:
         self.message_id = message_id
-        parts = []
+        parts: list[bytes | memoryview] = []
         for frame in frames:
             parts.append(len(frame).to_bytes(_LENGTH_SIZE, "little"))
             parts.append(frame)

@@ -29,10 +29,10 @@ from zmqraft.core.messages import AppendReply, CommitNotice, RequestVote, SendAp
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
-from zmqraft.protocol.packing import pack
+from zmqraft.protocol.packing import pack_view
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import Identities, Rejection
-from zmqraft.server.engine.peers.remote_peer import Message, RemotePeer
+from zmqraft.server.engine.peers.remote_peer import RemotePeer, WireMessage
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 
 #: Fixed ids of the messages that `RemotePeer` does not track. Tracked requests have shorter ids.
@@ -73,7 +73,7 @@ class LinkAction(NamedTuple):
     """
 
     peer_id: str
-    message: Message | None
+    message: WireMessage | None
     keep: bool = False
 
 
@@ -114,7 +114,7 @@ class OutboundRpcs:
         self.rewritten_index: int | None = None
         # A cache of the last encoded append in this iteration, because most followers get the same one. It holds (cache
         # key, header frames, entries, packed frames); see `_encode_append`.
-        self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = _NO_APPEND
+        self._append: tuple[object, list[bytes], EntryBatch, list[bytes | memoryview] | None] = _NO_APPEND
         self._query_config_at = -math.inf
         # The peers that were asked for their members, and have not responded since.
         self._asked_for_members: set[str] = set()
@@ -528,7 +528,7 @@ class OutboundRpcs:
         message: SendAppend,
         frames: list[bytes],
         entries: EntryBatch,
-        packed: list[bytes] | None,
+        packed: list[bytes | memoryview] | None,
         now: float,
     ) -> LinkAction | None:
         """Register an append as sent, and return its action. The frames and entries are from `_encode_append`."""
@@ -546,7 +546,7 @@ class OutboundRpcs:
         entries: EntryBatch | None,
         size: int,
         now: float,
-        packed: list[bytes] | None = None,
+        packed: list[bytes | memoryview] | None = None,
     ) -> LinkAction | None:
         """Return a request with ``size`` bytes of payload, or None if `send` will send it in fragments."""
         if peer.append_size_max is None:
@@ -555,12 +555,13 @@ class OutboundRpcs:
             return LinkAction(peer.id, peer.request(frames, entries, timeout, now, size), keep=True)
         # `RemotePeer` stores the unpacked form, because a retry may reach a zmq-raft process at the same URL.
         frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
+        message_id = frames[0]
+        request: list[bytes | memoryview] = [*frames[1:]]
         if packed is not None:
-            frames = [frames[0], *packed]
+            request = packed
             entries = None
         if peer.can_send_unfragmented(size, now):
-            return LinkAction(peer.id, (frames, entries), keep=True)
-        message_id, *request = frames
+            return LinkAction(peer.id, ([message_id, *request], entries), keep=True)
         if entries is not None:
             request.extend(entries.frames())
         peer.fragments = OutgoingFragments(message_id, request)
@@ -568,7 +569,7 @@ class OutboundRpcs:
 
     def _encode_append(
         self, message: SendAppend, size_max: int, unwritten: EntryBatch | None
-    ) -> tuple[list[bytes], EntryBatch, list[bytes] | None]:
+    ) -> tuple[list[bytes], EntryBatch, list[bytes | memoryview] | None]:
         """Return the header frames of an AppendEntries, its entries, and its packed form.
 
         The packed form is an extension that puts all entries into two frames. It is None for fewer than two entries.
@@ -576,9 +577,9 @@ class OutboundRpcs:
         batch = self._read_entries(message, size_max, unwritten)
         values = (self._raft.id, message.term, message.prev_index, message.prev_term, message.commit_index)
         frames = self._encode(Protocols.APPEND_ENTRIES, *values)
-        packed = None
+        packed: list[bytes | memoryview] | None = None
         if len(batch) > 1:
-            packed = [constants.PACKED_APPEND, *frames[1:], *pack(batch)]
+            packed = [constants.PACKED_APPEND, *frames[1:], *pack_view(batch)]
         return frames, batch, packed
 
     def _size_for(self, peer: RemotePeer) -> int:

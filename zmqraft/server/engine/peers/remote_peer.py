@@ -22,6 +22,8 @@ from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 
 #: The header frames of a message, and the entries that follow them.
 Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
+#: A `Message` as it is sent. If its entries are packed, then the last frame is a view of their batch.
+WireMessage: TypeAlias = "tuple[Sequence[bytes | memoryview], EntryBatch | None]"
 
 #: Maximum outstanding requests to a zmqraft peer. With two, the peer receives a request while it syncs the last one.
 _WINDOW = 2
