@@ -81,6 +81,14 @@ def _choose() -> tuple[bool, str]:
     return True, ""
 
 
+def _describe_compiled_build() -> str:
+    """Name the ABI of the compiled modules, because replicated objects are slower with the limited API."""
+    module = sys.modules[f"{_PACKAGE}.{_MODULES[0]}"]
+    if str(module.__file__).endswith(".abi3.so"):
+        return "compiled for the limited API, abi3"
+    return f"compiled for Python {sys.version_info.major}.{sys.version_info.minor}{getattr(sys, 'abiflags', '')}"
+
+
 #: Whether the compiled modules were explicitly disabled.
 EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
 #: How to get the compiled modules. pip prefers the pure wheel to compiling, unless it is told otherwise.
@@ -91,3 +99,5 @@ COMPILE_ADVICE: Final = (
 )
 #: EXTENSIONS is whether the compiled modules are in use. If they are not, PURE_REASON says why. Otherwise it is empty.
 EXTENSIONS, PURE_REASON = _choose()
+#: Which build runs, for people to read.
+BUILD: Final = _describe_compiled_build() if EXTENSIONS else "pure Python"

@@ -12,9 +12,7 @@ import zmq
 
 import zmqraft
 from bench.harness.report import MACHINE_PREFIX, progress
-from zmqraft._accel import EXTENSIONS
-
-BUILD = "compiled" if EXTENSIONS else "pure Python"
+from zmqraft._accel import BUILD
 
 
 def describe(directory: Path, rounds: int) -> str:
@@ -28,7 +26,7 @@ def describe(directory: Path, rounds: int) -> str:
         f"{MACHINE_PREFIX}{len(os.sched_getaffinity(0))} cores ({cpu}), "
         f"Linux {platform.release()}, {file_system(directory)}, "
         f"{describe_python()}, libzmq {zmq.zmq_version()} "
-        f"and zmqraft {zmqraft.__version__} ({BUILD} build).\n"
+        f"and zmqraft {zmqraft.__version__} ({BUILD}).\n"
         f"{runs}"
     )
 

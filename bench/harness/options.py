@@ -13,6 +13,7 @@ import click
 from bench.harness.machine import describe_python, file_system
 from bench.harness.processes import defer_signals
 from bench.harness.report import progress
+from zmqraft._accel import BUILD
 
 POSITIVE = click.IntRange(1)
 DIRECTORY = click.Path(file_okay=False, path_type=Path)
@@ -45,7 +46,7 @@ def scenario(function: Callable[..., None]) -> click.Command:
             if (kind := file_system(directory)) in ("tmpfs", "ramfs"):
                 progress(f"warning: fsync is free on {kind}; use --data-dir to select a directory on a disk")
             function(directory, **options)
-            progress(f"measured with {describe_python()}")
+            progress(f"measured with {describe_python()} and zmqraft ({BUILD})")
         finally:
             remove_working_directories()
 

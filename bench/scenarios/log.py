@@ -10,9 +10,9 @@ from statistics import median
 
 import click
 
-from bench.harness import machine
 from bench.harness.options import POSITIVE, scenario, size_option
 from bench.harness.processes import BenchError
+from zmqraft._accel import BUILD
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.log_index import BatchBuilder
 from zmqraft.storage import FileLog
@@ -33,7 +33,7 @@ def log(directory: Path, entries: int, size: int) -> None:
     The entries were just written, so reads are served from the page cache.
     """
     paths = directory / "log", directory / "snap"
-    print(f"{entries:,} entries of {size} bytes, {machine.BUILD}")
+    print(f"{entries:,} entries of {size} bytes, {BUILD}")
     with closing(FileLog.open(*paths)) as file_log:
         started = time.perf_counter()
         for batch in _batches(entries, size):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -25,6 +26,16 @@ WITHOUT = """
 import sys
 sys.modules["zmqraft._speedups.frames"] = None
 """
+#: Prints the version as if the files of the compiled modules had a given suffix.
+VERSION_WITH_SUFFIX = """
+import importlib, sys
+from zmqraft import _accel
+for name in _accel._MODULES:
+    sys.modules["zmqraft._speedups." + name].__file__ = name + "{suffix}"
+importlib.reload(_accel)
+from zmqraft.cli.output import describe_version
+print(describe_version())
+"""
 START_PEER = """
 from zmqraft import KeyValue, Peer
 with Peer("{name}", {{"{name}": "127.0.0.1:{port}"}}, KeyValue(), data_dir="{name}", secret="s"):
@@ -44,6 +55,20 @@ importlib.import_module = fail
 def test_uses_compiled_modules_if_built(tmp_path: Path, build: str, environment: dict[str, str]) -> None:
     done = run_python(REPORT, tmp_path, **environment)
     assert done.stdout == "True|zmqraft._speedups.frames|\n", done.stderr
+
+
+@pytest.mark.parametrize("build", [COMPILED])
+@pytest.mark.parametrize(
+    ("suffix", "expected"),
+    [
+        (".abi3.so", "compiled for the limited API, abi3"),
+        (".cpython-3xx-darwin.so", f"compiled for Python {sysconfig.get_python_version()}{sys.abiflags}"),
+    ],
+    ids=["limited", "specific"],
+)
+def test_version_names_abi(tmp_path: Path, build: str, suffix: str, expected: str) -> None:
+    done = run_python(VERSION_WITH_SUFFIX.format(suffix=suffix), tmp_path)
+    assert done.stdout.endswith(f" ({expected})\n"), done.stderr
 
 
 @pytest.mark.skipif(not sysconfig.get_config_var("Py_GIL_DISABLED"), reason="needs free-threaded Python")

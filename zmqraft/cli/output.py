@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgpack
 
-from zmqraft._accel import EXTENSIONS, PURE_REASON
+from zmqraft._accel import BUILD, EXTENSIONS, PURE_REASON
 from zmqraft._logging import LOG_QUEUE, escape_controls
 from zmqraft.constants import VERSION
 
@@ -177,8 +177,8 @@ def confirm(question: str) -> bool:
 
 
 def describe_version() -> str:
-    """Return the version and the build: compiled, or pure Python with the reason."""
-    build = "compiled" if EXTENSIONS else f"pure Python: {PURE_REASON}"
+    """Return the version and the build. For pure Python, add the reason."""
+    build = BUILD if EXTENSIONS else f"{BUILD}: {PURE_REASON}"
     return f"zmqraft {VERSION} ({build})"
 
 

@@ -13,14 +13,14 @@ import pytest
 import zmqraft
 from support.command import assert_fails_in_one_line, printed, run_command
 from support.process import run_process
-from zmqraft._accel import EXTENSIONS, PURE_REASON
+from zmqraft._accel import BUILD, EXTENSIONS, PURE_REASON
 from zmqraft.cli.commands import zmqraft_group
 from zmqraft.cli.options import find_config_file
 from zmqraft.errors import ConfigurationError
 
 
 def test_version_reports_build() -> None:
-    build = "compiled" if EXTENSIONS else f"pure Python: {PURE_REASON}"
+    build = BUILD if EXTENSIONS else f"pure Python: {PURE_REASON}"
     assert printed("--version").decode() == f"zmqraft {zmqraft.__version__} ({build})\n"
 
 
