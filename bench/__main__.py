@@ -33,6 +33,7 @@ from bench.scenarios.streaming import streaming
 from bench.scenarios.subscribers import subscribers
 from bench.scenarios.sustained import sustained
 from bench.scenarios.sweep import sweep
+from bench.scenarios.wheel import wheel
 from bench.systems.node import install_zmq_raft
 
 _HELP = ["-h", "--help"]
@@ -65,6 +66,7 @@ cli = click.Group(
         subscribers,
         sustained,
         sweep,
+        wheel,
     ],
 )
 

@@ -159,8 +159,9 @@ class Worker(Process):
     ``connection`` is a duplex pipe to this object. The function may be async. It and its arguments must be picklable.
     """
 
-    def __init__(self, log: Path, function: Callable[..., object], *arguments: object) -> None:
-        super().__init__([sys.executable, "-c", f"from {__name__} import _worker_main; _worker_main()"], log)
+    def __init__(self, log: Path, function: Callable[..., object], *arguments: object, **environment: str) -> None:
+        command = [sys.executable, "-c", f"from {__name__} import _worker_main; _worker_main()"]
+        super().__init__(command, log, **environment)
         self.name = function.__name__
         self._task = function, arguments
 

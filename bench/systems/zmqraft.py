@@ -211,13 +211,18 @@ class Embedded(ZmqRaft):
     def __init__(self, function: Callable[..., object], *arguments: object, size: int = 3) -> None:
         super().__init__()
         self._function, self._arguments, self.size = function, arguments, size
+        #: Additional environment variables of the peers.
+        self.environment: dict[str, str] = {}
 
     def member(self, index: int) -> Member:
         peers = {str(number): url for number, url in enumerate(self.urls, 1)}
         return Member(str(index + 1), peers, self.directory / "data", self.key_file(str(index + 1)))
 
     def create_servers(self) -> Sequence[Worker]:
-        return [Worker(self.log(i), self._function, self.member(i), *self._arguments) for i in range(self.size)]
+        return [
+            Worker(self.log(index), self._function, self.member(index), *self._arguments, **self.environment)
+            for index in range(self.size)
+        ]
 
 
 class EmbeddedKeyValue(Embedded):

@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -70,6 +71,15 @@ def test_builds(bench: Bench) -> None:
     status, output, errors = bench("builds --rounds 1 --seconds 0.1")
     assert status == 0, errors
     assert len(re.findall(r"\([\d.]+ to [\d.]+\) \|$", output, re.M)) == 4
+
+
+@pytest.mark.skipif(not EXTENSIONS, reason="needs the compiled modules")
+def test_wheel_is_not_replaced_by_this_build(bench: Bench, tmp_path: Path) -> None:
+    """The build would be compared with itself, and always pass. `.ci/weekly wheel_speed` measures a real wheel."""
+    zipfile.ZipFile(tmp_path / "empty.whl", "w").close()
+    status, _, errors = bench(f"wheel {tmp_path / 'empty.whl'}")
+    assert status == 1
+    assert "is that a wheel of zmqraft?" in errors
 
 
 def test_streaming(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
