@@ -51,8 +51,8 @@ DEBUG = env_flag("ZMQRAFT_DEBUG")
 REQUIRED = env_flag("ZMQRAFT_REQUIRE_EXTENSIONS")
 PURE = env_flag("ZMQRAFT_NO_EXTENSIONS")
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
-#: For wheels: with the limited API, one wheel works on all later Python versions. Calls from Python take up to twice as
-#: long, but a busy peer makes few, since it handles whole batches. Free-threaded Python lacks this API.
+#: With the limited API, one wheel works on all later Python versions, but replicated objects are about a quarter
+#: slower. So it serves only the systems without a wheel for their exact version. Free-threaded Python lacks this API.
 LIMITED_API = env_flag("ZMQRAFT_LIMITED_API") and not FREE_THREADED
 LIMITED_API_MACROS = [
     ("Py_LIMITED_API", "0x030b0000"),

@@ -49,13 +49,13 @@ jobs:
           - { os: ubuntu-latest, python: "3.12" }
           - { os: ubuntu-latest, python: "3.14" }
           - { os: ubuntu-latest, python: "3.14t" }
-          - { os: ubuntu-latest, python: "3.15" }
+          - { os: ubuntu-latest, python: "3.15", limited-api: 1 }
           - { os: ubuntu-24.04-arm, python: "3.13" }
           - { os: macos-latest, python: "3.13" }
     env:
       ZMQRAFT_REQUIRE_EXTENSIONS: 1
-      # Like the wheels. `.ci/run` tests the other build.
-      ZMQRAFT_LIMITED_API: 1
+      # Like the wheel that pip selects for this version.
+      ZMQRAFT_LIMITED_API: ${{ matrix.limited-api || 0 }}
       # As in `.ci/run`, so that no release of a dependency can block one of ours.
       PIP_CONSTRAINT: ${{ github.workspace }}/.ci/constraints.txt
       PIP_BUILD_CONSTRAINT: ${{ github.workspace }}/.ci/constraints.txt
@@ -84,7 +84,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: PIP_CONSTRAINT=$PWD/.ci/constraints.txt .ci/wheels dist musllinux_1_2_x86_64
+      - run: PIP_CONSTRAINT=$PWD/.ci/constraints.txt .ci/wheels dist cp311-abi3-musllinux_1_2_x86_64
       # The tests need Bash and GNU tools, and pip needs a compiler for dependencies without a musl wheel.
       - run: |
           docker run --rm --init --interactive --volume "$PWD:/src" --workdir /src \

@@ -403,7 +403,7 @@ def _is_application(frame: FrameType, definition: Definition) -> bool:
     """Return whether a frame runs the code of the application, and not that of a library."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     path = frame.f_code.co_filename
-    # With the limited API, which wheels use, the frames of our compiled modules have no module name.
+    # With the limited API, which some wheels use, the frames of our compiled modules have no module name.
     if package == "zmqraft" or path.startswith("_speedups"):
         return False
     if path == "<string>" and "__file__" in frame.f_globals:
