@@ -35,6 +35,7 @@ from bench.harness.workloads import cpu_time_per_call_s, repeat_concurrently
 from bench.scenarios.calls import (
     LIMITS,
     batches_per_put,
+    calls_per_broadcast,
     calls_per_ttl_overwrite,
     commands_per_job,
     count_calls,
@@ -114,6 +115,7 @@ def check_counts(directory: Path) -> list[str]:
         ("executor calls per overwrite with a ttl", 20, calls_per_ttl_overwrite()),
         ("producer's calls per send", 2, calls_per_send()),
         ("producer's bytes per pending update", 290, bytes_per_pending_update()),
+        ("subscriber's Python calls per broadcast", 130, calls_per_broadcast(directory)),
         ("commands per job in a backlog", 1.1, commands_per_job(directory)),
         ("applier's batches per put", 0.4, batches_per_put(directory)),
         ("fraction of a follower's writes with a delayed commit notice", 0.25, delayed_follower_writes(directory)),

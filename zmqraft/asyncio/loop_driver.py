@@ -2,7 +2,7 @@
 
 The event loop watches each ZeroMQ socket through its file descriptor, ZMQ_FD. That descriptor is edge-triggered, and
 any use of the socket can consume a pending notification. So each *iteration* of `LoopDriver` ends with a receive that
-finds nothing, and only then does the driver wait for ZMQ_FD.
+finds nothing on each socket that it has used, and only then does the driver wait for ZMQ_FD.
 
 `zmq.asyncio` is not used, because it costs a future and a pass of the event loop per message. An I/O thread, as in the
 blocking clients, is not used either, because every result would have to be passed between threads.
@@ -353,7 +353,7 @@ class LoopDriver(Driver):
     def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(zmq_socket.getsockopt(zmq.FD))
         self._descriptors[zmq_socket] = descriptor
-        self.loop.add_reader(descriptor, self._iterate)
+        self.loop.add_reader(descriptor, self._on_broadcast if zmq_socket.type == zmq.SUB else self._iterate)
         self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
@@ -395,12 +395,36 @@ class LoopDriver(Driver):
                 now = self.loop.time()
             else:
                 deadline = now  # Work remains, so continue after other tasks have had their turn.
-            if deadline <= now:
-                self.wake()
-            elif deadline < self._timer_at:  # A timer that is due sooner is kept, because firing early is harmless.
-                self._set_timer(deadline)
+            self._schedule(deadline, now)
         except Exception as cause:
             self._close(self._report_failure(cause))
+
+    def _on_broadcast(self) -> None:
+        """Run a short iteration, which is enough for a single broadcast. Continue with a full one if there is more.
+
+        A receive that finds nothing makes system calls. A full iteration has four of these, and this one has one.
+        """
+        now = self.loop.time()
+        # Timers and polls use other sockets, which must then be read.
+        if self._closed or self.is_scheduled or now >= self._due_at or self.poll_connections:
+            self._iterate()
+            return
+        try:
+            self.receive_published(now, count_max=1)
+            deadline = self.step(now)
+            if self._has_used_dealer or self.receive_published(now):
+                self._iterate()
+            else:
+                self._schedule(deadline, now)
+        except Exception as cause:
+            self._close(self._report_failure(cause))
+
+    def _schedule(self, deadline: float, now: float) -> None:
+        """Arrange for an iteration no later than ``deadline``."""
+        if deadline <= now:
+            self.wake()
+        elif deadline < self._timer_at:  # A timer that is due sooner is kept, because firing early is harmless.
+            self._set_timer(deadline)
 
     def _is_dealer_ready(self) -> bool:
         """Return whether the request socket, whose send queue was full, is now writable or readable."""

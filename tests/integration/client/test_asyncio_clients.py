@@ -16,7 +16,8 @@ import pytest
 from support.both_clients import Clients, until
 from support.fake_peers import SECRET, FakePeers, Frames
 from zmqraft.asyncio import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
-from zmqraft.asyncio.loop_driver import LoopSignal
+from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
+from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue, _BlockedUpdate
 from zmqraft.errors import ClosedError
 from zmqraft.protocol import new_request_id
@@ -126,6 +127,53 @@ class TestReading:
                 assert seen == list(range(1, 501))
 
         run(scenario())
+
+    @pytest.mark.quick
+    def test_broadcast_leaves_no_used_socket_unread(self, scripted: FakePeers, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Sending and receiving can both consume the notification of ZMQ_FD, so an empty receive must follow."""
+        unread: set[ZmqSocketBase] = set()
+        missed: list[ZmqSocketBase] = []
+        real_send = ZmqSocketBase.try_send
+        real_receive = ZmqSocketBase.receive_many
+        real_on_broadcast = LoopDriver._on_broadcast
+
+        def send(socket: ZmqSocketBase, frames: Frames) -> bool:
+            unread.add(socket)
+            return real_send(socket, frames)
+
+        def receive(socket: ZmqSocketBase, count_max: int) -> list[Frames]:
+            messages = real_receive(socket, count_max)
+            if len(messages) == count_max:
+                unread.add(socket)
+            else:
+                unread.discard(socket)
+            return messages
+
+        def on_broadcast(driver: LoopDriver) -> None:
+            unread.clear()
+            real_on_broadcast(driver)
+            if not driver.is_scheduled:
+                missed.extend(unread)
+
+        monkeypatch.setattr(ZmqSocketBase, "try_send", send)
+        monkeypatch.setattr(ZmqSocketBase, "receive_many", receive)
+        monkeypatch.setattr(LoopDriver, "_on_broadcast", on_broadcast)
+
+        async def scenario() -> None:
+            async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
+                pulses: list[object] = []
+                subscriber.on("pulse", lambda *values: pulses.append(values))
+                while not pulses:
+                    scripted.commit(b"data")
+                    await subscriber.get()
+                for gap in (0, 1) * 5:  # A gap makes the subscriber send a request.
+                    scripted.fill(gap)
+                    index = scripted.commit(b"data")
+                    while subscriber.last_index < index:
+                        await subscriber.get()
+
+        run(scenario())
+        assert missed == []
 
     @pytest.mark.quick
     def test_rejects_concurrent_readers(self, scripted: FakePeers) -> None:
@@ -244,6 +292,24 @@ class TestInFlightLimit:
             assert limit.count == 0
 
         run(scenario())
+
+
+@pytest.mark.quick
+def test_reader_that_has_waited_gets_a_new_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        queue: ItemQueue[int] = ItemQueue(loop_driver())
+        queue.time_slice.ends_at = 0
+        loop = asyncio.get_running_loop()
+        loop.call_soon(queue.put, 1)
+        loop.call_soon(queue.put, 2)
+        assert await queue.get() == 1
+        has_yielded = Mock()
+        loop.call_soon(has_yielded)
+        assert await queue.get() == 2
+        has_yielded.assert_not_called()
+
+    monkeypatch.setattr("zmqraft.client.io.waiting._TIME_SLICE_S", LONG_S)
+    run(scenario())
 
 
 def test_queue_returns_items_before_error() -> None:

@@ -69,6 +69,7 @@ def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(check, "calls_per_ttl_overwrite", lambda: 20)
     monkeypatch.setattr(check, "calls_per_send", lambda: 2)
     monkeypatch.setattr(check, "bytes_per_pending_update", lambda: 200)
+    monkeypatch.setattr(check, "calls_per_broadcast", lambda _: 1)
     monkeypatch.setattr(check, "commands_per_job", lambda _: 2)
     monkeypatch.setattr(check, "batches_per_put", lambda _: 1)
     monkeypatch.setattr(check, "delayed_follower_writes", lambda _: 1)

@@ -526,7 +526,7 @@ class SubscriberBase(_Subscriber, Generic[ChunkT]):
     async def _next(self, read: Callable[[float | None], Awaitable[_T]]) -> _T:
         """Read for an iteration. `close` ends only an endless one, since the end of any other means "complete"."""
         try:
-            return await self._read(read)
+            return await (read(None) if self._follow else self._read(read))
         except ClosedError:
             if self._follow and self.closed:
                 raise StopAsyncIteration from None

@@ -83,6 +83,8 @@ class Driver(ABC):
         # When `_advance` must next process connection events, such as reconnects. -inf means at the next step.
         self._next_advance_at = math.inf
         self._next_progress_check_at = -math.inf
+        # Whether the last `_flush` has used the DEALER socket.
+        self._has_used_dealer = False
         # The time that `step` has last returned. No timeout can fire before it.
         self._due_at = -math.inf
         # Arrival times of the last complete reply and broadcast.
@@ -239,26 +241,22 @@ class Driver(ABC):
         if now >= self._due_at and now >= self._next_progress_check_at:
             self._check_progress(now)
         due_at = self._session.next_time()
-        is_session_due = due_at is not None and due_at <= now
-        # A feed needs a tick in every step, because it processes new messages and finished requests there.
-        if is_session_due or self._feed is not None:
-            due_at = self._tick(now)
+        if due_at is not None and due_at <= now:
+            self._session.tick(now)
+            due_at = self._session.next_time()
+        feed_due_at = None
+        if self._feed is not None:
+            # A feed needs a tick in every step, because it processes new messages and finished requests there.
+            self._feed.tick(now)
+            feed_due_at = self._feed.next_time()
+            due_at = self._session.next_time()  # The feed may have started a request.
         self._sync_connections()
         self._flush()
-        if due_at is None:
-            self._due_at = self._next_advance_at
-        else:
-            self._due_at = min(due_at, self._next_advance_at)
+        self._due_at = self._next_advance_at
+        for at in (due_at, feed_due_at):
+            if at is not None and at < self._due_at:
+                self._due_at = at
         return self._due_at
-
-    def _tick(self, now: float) -> float | None:
-        """Process the timers of the session and the feed, and return the time of the next one."""
-        self._session.tick(now)
-        if self._feed is None:
-            return self._session.next_time()
-        self._feed.tick(now)
-        times = (self._session.next_time(), self._feed.next_time())
-        return min((at for at in times if at is not None), default=None)
 
     def receive(self, now: float) -> int:
         """Handle a bounded number of messages from each socket, and return their total."""
@@ -295,13 +293,13 @@ class Driver(ABC):
             session.receive_poll_reply(frames, now)
         return len(messages)
 
-    def receive_published(self, now: float) -> int:
-        """Handle a bounded number of published messages, and return that number."""
+    def receive_published(self, now: float, count_max: int = _ITERATION_MESSAGES_MAX) -> int:
+        """Handle up to ``count_max`` published messages, and return their number."""
         feed = self._feed
         count = 0
         if feed is None or self.subscriber is None:
             return 0
-        while count < _ITERATION_MESSAGES_MAX and not feed.paused:
+        while count < count_max and not feed.paused:
             frames = self.subscriber.receive()
             if frames is None:
                 break
@@ -475,11 +473,13 @@ class Driver(ABC):
         """Send the session's messages until there are none left, or the DEALER accepts no more."""
         dealer = self.dealer
         session = self._session
+        self._has_used_dealer = False
         if self.poll_connections:
             self._send_poll()
         if dealer is None:
             return
         while (frames := session.next_frames()) is not None:
+            self._has_used_dealer = True
             if not dealer.try_send(frames):
                 # Either the send queue is full, or the connection is down and must be scheduled to reconnect.
                 self.blocked = dealer.connected

@@ -59,6 +59,11 @@ class TimeSlice:
         try:
             yield  # This is what ``asyncio.sleep(0)`` does.
         finally:
+            self.restart()
+
+    def restart(self) -> None:
+        """Begin a new slice, because the other tasks have just had their turn."""
+        if self.ends_at < math.inf:
             self.ends_at = time.monotonic() + _TIME_SLICE_S
 
 
@@ -292,7 +297,10 @@ class ItemQueue(Generic[_T]):
             if ended:
                 raise self._error or StopAsyncIteration
             was_woken = await self._signal.wait(deadline)
-            if not was_woken and not self._items:
+            if self._items:
+                # The item has arrived while this task was suspended, so another yield would only cost time.
+                self.time_slice.restart()
+            elif not was_woken:
                 problem = self._driver.problem
                 reason = "" if problem is None else f" ({problem})"
                 error = RequestTimeoutError(f"nothing arrived within {timeout} s{reason}")

@@ -270,7 +270,7 @@ class Subscription(Feed):
 
     @property
     def _is_at_end(self) -> bool:
-        return self.position >= self.end_index
+        return self._splicer.position >= self._log_end.final_index
 
     @property
     def _is_held(self) -> bool:
@@ -279,7 +279,7 @@ class Subscription(Feed):
 
     @property
     def _has_capacity(self) -> bool:
-        return super()._has_capacity and not self._is_at_end
+        return self._unconsumed_size < self._buffer_size_max and not self._is_at_end
 
     def _deliver(self, item: EntriesItem | Broadcast, size: int) -> None:
         if isinstance(item, EntryBatch) and item.last_index > self.end_index:
@@ -309,20 +309,18 @@ class Subscription(Feed):
         try:
             self._history.tick(now)
             self._log_end.tick(now)
-            if not self._is_held:
+            is_held = self._is_held
+            if not is_held:
                 self._tick_fetch(now)
         except HistoryLostError as error:
             self._stop()
             self._sink.set_exception(error)
             return
-        if self._is_held:
+        if is_held:
             self._tick_publisher(now)
             self._update_freshness(now)
             return
-        while self._has_capacity:
-            batch = self._splicer.take()
-            if batch is None:
-                break
+        while self._has_capacity and (batch := self._splicer.take()) is not None:
             self._deliver(batch, item_size(batch))
         if self._is_at_end:
             self._stop()
@@ -371,7 +369,7 @@ class Subscription(Feed):
             times.append(self._received_at + self._idle_timeout_s)
         if self.is_fresh and not self._has_publisher:
             times.append(self._poll_deadline)
-        return min((at for at in times if at is not None), default=None)
+        return min([at for at in times if at is not None], default=None)
 
     def _stop(self) -> None:
         self._has_ended = True
@@ -466,7 +464,7 @@ class Subscription(Feed):
 
     @property
     def _fetch_needed(self) -> bool:
-        return self._has_capacity and (self._fetch_requested or self._splicer.gap)
+        return (self._fetch_requested or self._splicer.gap) and self._has_capacity
 
     @property
     def _seeks_oldest(self) -> bool:
