@@ -11,12 +11,13 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable
 from functools import partial
+from threading import get_ident
 from typing import Any
 
 import zmq
 
 from zmqraft._process import running_loop
-from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
+from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal, Waiter
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command
 from zmqraft.errors import ClosedError
@@ -42,7 +43,7 @@ class LoopPath(DirectPath):
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, call: Call) -> bool:
-        """Send a call, whose ``sink`` must be its future. Return False if the call must go through the session."""
+        """Send a call, whose ``sink`` must be its waiter. Return False if the call must go through the session."""
         now = self._loop.time()
         if not self._admit(call, now):
             return False
@@ -129,7 +130,9 @@ class CallDriver(LoopDriver):
         self.direct_path = LoopPath(self, session)
 
     def check(self) -> None:
-        if running_loop() is not self.loop:
+        # In Python 3.11, `running_loop` makes a system call. A task that this driver is resuming can skip that.
+        # A forked child has the same thread id, but the channel has already checked the process.
+        if self.resuming_thread != get_ident() and running_loop() is not self.loop:
             if self._closed:
                 raise ClosedError("the client is closed")
             self._check_running()
@@ -149,18 +152,18 @@ class CallDriver(LoopDriver):
 
     def send(self, call: Call) -> Awaitable[Any]:
         # This is not an ``async def``, which avoids the cost of another coroutine per call.
-        if asyncio.get_running_loop() is not self.loop:
+        if self.resuming_thread != get_ident() and asyncio.get_running_loop() is not self.loop:
             return self.run_in_loop(partial(self.send, call))
         if self._session.closed:
             raise ClosedError("the client is closed")
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
-        call.sink = future
+        waiter = Waiter(self)
+        call.sink = waiter
         # If an iteration of the driver is scheduled anyway, the call joins it, and may share a batch with other calls.
         is_sent_directly = not self.is_scheduled and self.direct_path.start(call)
         if not is_sent_directly:
             self._session.submit(call)
             self.wake()
-        return future
+        return waiter
 
     def new_signal(self) -> LoopSignal:
         # The signal belongs to the caller's event loop, which need not be the driver's.

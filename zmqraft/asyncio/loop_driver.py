@@ -64,7 +64,7 @@ class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
         return True
 
 
-class _Waiter(RequestFutureBase):
+class Waiter(RequestFutureBase):
     """The part of a future that one waiting task needs; see `asyncio.isfuture`.
 
     A real future schedules a callback of the event loop for its task, which is the largest cost of a call. The waiters
@@ -77,15 +77,22 @@ class _Waiter(RequestFutureBase):
         self._asyncio_future_blocking = True
         self._driver = driver
         self._error: BaseException | None = None
+        self.owner = None
         self.own_id = None
         self.value: object = _PENDING
         #: Continues the task. None until the task has suspended.
         self.wake_task: Any = None
 
+    def __await__(self) -> Generator[Any, None, Any]:
+        if self.value is not _PENDING:
+            return self.result()
+        yield self  # The task calls `result` before it continues, and raises any error here.
+        return self.value
+
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._driver.loop
 
-    def add_done_callback(self, callback: Callable[[_Waiter], object], *, context: Context) -> None:
+    def add_done_callback(self, callback: Callable[[Waiter], object], *, context: Context) -> None:
         self.wake_task = callback
         self.context = context
 
@@ -130,12 +137,13 @@ def call_result(
 ) -> Generator[Any, None, Any]:
     """Make a call, and wait for its result. This is faster than awaiting the future of `CallQueue.submit`."""
     driver: Any = queue.driver
-    waiter = _Waiter(driver)
+    waiter = Waiter(driver)
     if request_id or not queue.put_seated(data, timeout, waiter):
         yield from queue.submit(data, request_id, timeout, waiter).__await__()
+    # This repeats `Waiter.__await__`, to save a generator per call.
     if waiter.value is not _PENDING:
         return waiter.result()
-    yield waiter  # The task calls `result` before it continues, and raises any error here.
+    yield waiter
     return waiter.value
 
 
@@ -211,7 +219,7 @@ class LoopDriver(Driver):
         # Commands deferred to the next iteration.
         self._commands: list[Command] = []
         #: The calls whose tasks must continue. While there are any, `resume_tasks` is scheduled.
-        self.finished: deque[_Waiter] = deque()
+        self.finished: deque[Waiter] = deque()
         #: The id of the event loop's thread while `resume_tasks` runs, and otherwise None.
         self.resuming_thread: int | None = None
         self.wake()

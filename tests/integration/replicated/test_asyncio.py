@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import EmbeddedCluster, Item, Shop, TooManyError
+from support.process import run_python
 from zmqraft.asyncio import Client, Observer, Peer
 
 
@@ -98,6 +102,52 @@ def test_other_event_loops(single: EmbeddedCluster) -> None:
             await asyncio.to_thread(asyncio.run, asyncio.wait_for(in_other_loop(peer, shop, client), WAIT_TIMEOUT_S))
 
     asyncio.run(scenario(), debug=True)
+
+
+@pytest.mark.quick
+def test_concurrent_calls_share_callbacks_of_the_event_loop(single: EmbeddedCluster) -> None:
+    async def scenario() -> None:
+        async with single.peer("a", shop := Shop(), Peer) as peer:
+            calls = [asyncio.create_task(peer.apply(shop.add)) for _ in range(200)]
+            loop = asyncio.get_running_loop()
+            with mock.patch.object(loop, "call_soon", wraps=loop.call_soon) as call_soon:
+                await calls[-1]
+            assert call_soon.call_count < 100
+            assert await asyncio.gather(*calls) == [*range(1, 201)]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.quick
+def test_other_event_loop_calls_while_a_task_is_resumed(single: EmbeddedCluster) -> None:
+    """Only the resumed task may skip the check of the event loop."""
+
+    async def scenario() -> None:
+        async with single.peer("a", shop := Shop(), Peer) as peer:
+            await peer.apply(shop.add)
+            with ThreadPoolExecutor(1) as thread, pytest.raises(TimeoutError):  # This task blocks the peer's loop.
+                thread.submit(asyncio.run, asyncio.wait_for(peer.apply(shop.add), 0.01)).result()
+
+    asyncio.run(scenario(), debug=True)
+
+
+def test_child_of_a_resumed_task_is_refused(tmp_path: Path) -> None:
+    code = """
+import asyncio, os, zmqraft, zmqraft.asyncio
+async def main():
+    async with zmqraft.asyncio.Peer.local(store := zmqraft.KeyValue(), "data") as peer:
+        await peer.apply(store.put, "key", "parent")
+        if os.fork():
+            return os.wait()
+        try:
+            asyncio.run(peer.apply(store.put, "key", "child"))
+        except zmqraft.errors.ClosedError as error:
+            print(error, flush=True)
+        finally:
+            os._exit(0)
+asyncio.run(main())
+"""
+    assert "does not survive a fork" in run_python(code, tmp_path).stdout
 
 
 @pytest.fixture
