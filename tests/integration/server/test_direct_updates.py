@@ -181,6 +181,35 @@ def test_result_that_arrives_during_the_handover_needs_no_cache(
         assert call.result(WAIT_TIMEOUT_S) == b"1"
 
 
+def test_caller_that_has_its_result_sees_the_new_index(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The direct attempt times out after the applier has stored the result, but before it has published the index."""
+    collect = leader.local._collect
+    may_publish = threading.Event()
+
+    def collect_slowly(*arguments: Any) -> Any:
+        finished = collect(*arguments)
+        for update in finished:
+            update._signal.set()  # This stands in for the timeout.
+            may_publish.wait(WAIT_TIMEOUT_S)
+        return finished
+
+    def call() -> int:
+        leader.peer.apply(b"update")
+        return leader.peer.last_applied
+
+    leader.peer.submit(b"earlier").result(WAIT_TIMEOUT_S)
+    wait_for(lambda: not leader.local.pending, "the end of the earlier call")
+    index = leader.peer.last_applied
+    monkeypatch.setattr(local_updates, "_DIRECT_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(leader.local, "_collect", collect_slowly)
+    count = leader.session_count
+    seen_index = leader.pool.submit(call)
+    wait_for(lambda: seen_index.done() or leader.session_count > count, "the end of the attempt")
+    with leader.stalled_session():  # The session has had its chance to finish the call too early.
+        may_publish.set()
+    assert seen_index.result(WAIT_TIMEOUT_S) == index + 1
+
+
 def test_timeout_has_the_id_that_makes_a_retry_safe(leader: Leader) -> None:
     with leader.stalled_peer():
         errors = [leader.begin(data, timeout=0.01).exception(WAIT_TIMEOUT_S) for data in (b"direct", b"no room")]
