@@ -36,7 +36,7 @@ def check_layout(data: DataSettings) -> None:
             target = OS_FILE_SYSTEM.resolve(path)
             if name != "log":
                 _check_link(path, f"remove the link, and set data.{name} to its target")
-            elif not LogDirectory(OS_FILE_SYSTEM, target).is_being_replaced():
+            elif os.path.islink(path) and not LogDirectory(OS_FILE_SYSTEM, target).is_being_replaced():
                 _check_link(path, "create that directory")
             # A missing path needs no check: if it is used, it is created at the start.
             if os.path.exists(target):
