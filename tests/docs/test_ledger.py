@@ -39,7 +39,8 @@ def test_own_tests_pass(ledger: Path, tmp_path: Path) -> None:
 def test_types(ledger: Path) -> None:
     # An editable install is invisible to mypy.
     arguments = ["--strict", "--follow-imports", "silent", "--cache-dir", "/dev/null", "."]
-    run_checked(sys.executable, "-m", "mypy", *arguments, cwd=ledger, env={"MYPYPATH": str(ROOT)})
+    # Without a cache, mypy can take minutes on a busy machine. pytest's own timeout still ends a hang.
+    run_checked(sys.executable, "-m", "mypy", *arguments, cwd=ledger, env={"MYPYPATH": str(ROOT)}, timeout=None)
 
 
 def test_excerpts_match_the_example() -> None:
