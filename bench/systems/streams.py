@@ -156,10 +156,16 @@ class JetStream(Nats):
             await done
 
     async def fetch(self, count: int, leader: int, position: int, receive: Receive) -> None:
-        async with self._jetstream(leader, dont_randomize=True) as jetstream:
+        from nats.js.errors import ServiceUnavailableError
+
+        async with asyncio.timeout(TIMEOUT_S), self._jetstream(leader, dont_randomize=True) as jetstream:
             subscription = await jetstream.pull_subscribe(self.stream, config=_consumer(position))
             while True:
-                for message in await subscription.fetch(count):
+                try:
+                    messages = await subscription.fetch(count)
+                except ServiceUnavailableError:
+                    continue  # JetStream sometimes has no responder for a consumer that it has just created.
+                for message in messages:
                     if receive(message.data):
                         return
 
