@@ -42,7 +42,12 @@ from bench.scenarios.calls import (
     delayed_follower_writes,
 )
 from bench.scenarios.operations import measure_speedups
-from bench.scenarios.producer_costs import bytes_per_pending_update, calls_per_send
+from bench.scenarios.producer_costs import (
+    bytes_per_pending_update,
+    c_calls_per_request_id,
+    calls_per_send,
+    copies_per_packed_update,
+)
 from bench.scenarios.streaming import SMALL_SIZE, make_entry, read_backlog
 from bench.systems.baseline import Baseline
 from bench.systems.streams import PlainLog
@@ -115,6 +120,8 @@ def check_counts(directory: Path) -> list[str]:
         ("executor calls per overwrite with a ttl", 20, calls_per_ttl_overwrite()),
         ("producer's calls per send", 2, calls_per_send()),
         ("producer's bytes per pending update", 290, bytes_per_pending_update()),
+        ("copies of a large update while it is packed", 1.1, copies_per_packed_update()),
+        ("built-in calls per request id of a batch", 0.1, c_calls_per_request_id()),
         ("subscriber's Python calls per broadcast", 130, calls_per_broadcast(directory)),
         ("commands per job in a backlog", 1.1, commands_per_job(directory)),
         ("applier's batches per put", 0.4, batches_per_put(directory)),

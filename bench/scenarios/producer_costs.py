@@ -13,9 +13,11 @@ from collections.abc import AsyncIterator, Iterator
 from statistics import median
 from typing import Final
 
-from bench.scenarios.streaming import SMALL_SIZE, make_entry
+from bench.scenarios.streaming import LARGE_SIZE, SMALL_SIZE, make_entry
 from zmqraft.asyncio import ZmqRaftProducer
 from zmqraft.errors import ProducerError
+from zmqraft.protocol.packing import pack_updates
+from zmqraft.protocol.request_id import new_request_ids
 
 #: No peer listens on this port, so all updates stay pending.
 _URL: Final = "tcp://127.0.0.1:1"
@@ -64,6 +66,29 @@ def bytes_per_pending_update() -> float:
         return asyncio.run(measure()) / _COUNT
     finally:
         tracemalloc.stop()
+
+
+def copies_per_packed_update() -> float:
+    """Return the peak memory for packing a batch of large updates, as a multiple of their size."""
+    updates = [(request_id, make_entry(0, LARGE_SIZE)) for request_id in new_request_ids(16)]
+    tracemalloc.start()
+    try:
+        pack_updates(updates)
+        _, peak_size = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    return peak_size / (len(updates) * LARGE_SIZE)
+
+
+def c_calls_per_request_id() -> float:
+    """Return the calls of built-in functions for each request id of a batch."""
+    events: list[str] = []
+    sys.setprofile(lambda _, event, __: events.append(event))
+    try:
+        new_request_ids(_COUNT)
+    finally:
+        sys.setprofile(None)
+    return events.count("c_call") / _COUNT
 
 
 @contextlib.asynccontextmanager

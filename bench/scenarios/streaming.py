@@ -22,7 +22,7 @@ from bench.harness.report import DOCS, markdown_table, progress, replace_table, 
 from bench.systems.streams import TIMEOUT_S, JetStream, PlainLog, Read, Sender
 
 SMALL_SIZE = 128
-_LARGE_SIZE = 64 << 10
+LARGE_SIZE = 64 << 10
 #: The number of an entry, and the time of its sending. All processes share the monotonic clock.
 _HEADER = struct.Struct("Qd")
 #: The subscribers, and the entries per second, of each measurement of the latency.
@@ -137,7 +137,7 @@ def _latencies_ms(stream: Stream, subscriber_count: int, per_s: int, seconds: fl
 def _measure(directory: Path, stream: Stream, seconds: float) -> Sample:
     sample = {}
     with stream.running(directory):
-        for label, size in (("128 bytes", SMALL_SIZE), ("64 KiB", _LARGE_SIZE)):
+        for label, size in (("128 bytes", SMALL_SIZE), ("64 KiB", LARGE_SIZE)):
             sample[f"producing, {label}"], sample[f"reading a backlog, {label}"] = _rates(stream, size, seconds)
     # A new cluster, so that no cleanup after the full load delays an entry.
     with stream.running(directory):
