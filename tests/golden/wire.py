@@ -261,6 +261,7 @@ def log_responses() -> Samples:
     yield "Bootstrap", ask("1", Protocols.BOOTSTRAP)[:1]
     yield "unknown extension", ask("1", FramesProtocol("Future", b"zmqraft.future", "", ""))[:1]
     yield "CopyEntries", ask("1", Protocols.COPY_ENTRIES, 2, 3)
+    yield "Follow", ask("1", Protocols.FOLLOW, 3, cluster.peers["1"].running.raft.current_term)
     cluster.peers["1"].compact(2)
     yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS)
     yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0)
