@@ -6,9 +6,11 @@ import base64
 import contextlib
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
 from support.logs import compact_to
 from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
@@ -77,6 +79,29 @@ def test_zmq_raft_leader_of_idle_cluster_admits_peers(tmp_path: Path) -> None:
         cluster.start(added)
         wait_for(is_admitted, "the admission of the member")
         cluster.wait_caught_up()
+
+
+def test_read_replica_follows_a_zmq_raft_leader(tmp_path: Path) -> None:
+    """That leader adds a peer without waiting for its admission, and here it cannot commit that change alone."""
+    with MixedCluster(tmp_path, NODE) as cluster:
+        url = cluster.urls["2"] = free_url()
+        cluster.kinds["2"] = PYTHON
+        cluster.configure("2", ["1"], spares=[{"id": "2", "url": url}])
+        cluster.start("2")
+
+        def status() -> dict[str, Any]:
+            return query_peer(url, WAIT_TIMEOUT_S, secret=SECRET).status
+
+        for _ in range(2):
+            cluster.wait_caught_up()
+            assert status()["replica"]["problem"] is None
+        wait_for(lambda: status()["admission"] is None, "the admission")
+        with cluster.client() as client:
+            client.request_config_update(None, cluster.peers(cluster.ids))
+        last = cluster.wait_caught_up()
+        assert status()["replica"] is None
+        cluster.stop()
+        assert len({tuple(log[:last]) for log in cluster.logs().values()}) == 1
 
 
 @pytest.mark.parametrize("kind", BOTH)

@@ -76,8 +76,8 @@ class MixedCluster(ProcessCluster):
         for peer_id in names or list(self.running):
             process = self.running[peer_id]
             super().stop(peer_id)
-            # A new peer logs that it is waiting to be added.
-            errors = [line for line in process.log if "is not a member of the cluster yet" not in line]
+            # A new peer logs how to add it.
+            errors = [line for line in process.log if "zmqraft member add" not in line]
             assert self.kinds[peer_id] == NODE or not errors, process
 
     def leader_id(self) -> str:
