@@ -63,7 +63,8 @@ def test_elects_member_whose_addition_was_missed(tmp_path: Path) -> None:
 
 def test_limits_of_peer_role(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
-    create_key(keys / "reader", "reader")
+    create_key(keys / "promoted", "reader")
+    create_key(keys / "replica", "reader")
     first, second, third = map(admitted, cluster_settings(tmp_path, 3, keys=keys))
 
     def address(peer_id: str, name: str) -> PeerAddress:
@@ -72,15 +73,18 @@ def test_limits_of_peer_role(tmp_path: Path) -> None:
     with SteadyCluster([first, second]) as cluster:
         cluster.wait_applied()
     rotated = replace(third.peers[2], url=with_key(third.url, key_of_peer(keys / "rotated").public))
-    listed = (*first.peers[:2], rotated, address("4", "listed"), address("5", "reader"))
+    listed = (*first.peers[:2], rotated, address("4", "listed"), address("5", "promoted"))
+    spares = (address("6", "spare"), address("7", "replica"))
     # It must not give up on the leader that the test imitates.
     patient = replace(first, election_timeout_min=1000.0, election_timeout_max=2000.0)
-    with build_peer(replace(patient, peers=listed, spares=(address("6", "spare"),))) as peer:
+    with build_peer(replace(patient, peers=listed, spares=spares)) as peer:
         assert may_request_votes(peer.url, key_of_peer(keys / "listed"))
-        assert not may_request_votes(peer.url, key_of_peer(keys / "reader"))
+        assert may_request_votes(peer.url, key_of_peer(keys / "promoted"))
+        assert not may_request_votes(peer.url, key_of_peer(keys / "replica"))
         for name in ("rotated", "spare"):
             assert peer._opened._sockets.identify(key_of_peer(keys / name).public) is None
         with RawClient(peer.url, keys=second.keys) as leader:
             leader.send(b"\1", *Protocols.PING.encode_request(constants.PING, SECRET, "2", 1000, 1))
             wait_for(lambda: peer.leader_id == "2", "the leader")
         wait_for(lambda: not may_request_votes(peer.url, key_of_peer(keys / "listed")), "the end of the role")
+        assert not may_request_votes(peer.url, key_of_peer(keys / "promoted"))
