@@ -350,21 +350,33 @@ class EntriesCompactedError(HistoryLostError):
         first_index: The index of the first missing entry.
         last_index: The index of the last missing entry.
         last_term: The term of the last missing entry.
+        since: The subscriber's ``since`` in whole seconds, if it was still searching for its first entry, and otherwise
+            None. To search only the remaining entries, also pass ``last_index="oldest"``.
     """
 
-    def __init__(self, first_index: int, last_index: int, last_term: int) -> None:
+    def __init__(self, first_index: int, last_index: int, last_term: int, since: int | None = None) -> None:
+        if since is None:
+            problem = (
+                f" before they were read. To skip them, subscribe with last_index={last_index}, last_term={last_term} "
+                f"(previous_index={last_index} for request_entries). To get the state machine's snapshot instead, pass "
+                "snapshots=True; a plain log has none"
+            )
+        else:
+            problem = (
+                f", and may have timestamps of {since} or later. To search only the remaining entries, pass "
+                'last_index="oldest" as well as since'
+            )
         super().__init__(
-            f"entries {first_index} to {last_index} were compacted before they were read. To skip them, subscribe with "
-            f"last_index={last_index}, last_term={last_term} (previous_index={last_index} for request_entries). To get "
-            "the state machine's snapshot instead, pass snapshots=True; a plain log has none. To keep more entries, "
-            "raise data.compact.keepBytes"
+            f"entries {first_index} to {last_index} were compacted{problem}. To keep more entries, raise "
+            "data.compact.keepBytes"
         )
         self.first_index = first_index
         self.last_index = last_index
         self.last_term = last_term
+        self.since = since
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self.first_index, self.last_index, self.last_term), vars(self)
+        return type(self), (self.first_index, self.last_index, self.last_term, self.since), vars(self)
 
 
 class LeaseLostError(ZmqRaftError):

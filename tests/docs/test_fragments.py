@@ -176,6 +176,27 @@ def test_deadlines() -> None:
         assert cluster.restart(first_id).query(b"") == b"1 open after entry 2"
 
 
+@pytest.mark.quick
+def test_deadlines_reject_late_bids() -> None:
+    (block,) = [block for block in blocks("log-layer") if "def tick" in block]
+
+    class Auctions(run(block, time=SimpleNamespace(time=lambda: 0.0))["Auctions"]):
+        def apply(self, entry: zmqraft.LogEntry) -> bytes | None:
+            if entry.data == b"open":
+                self.ends_at["lot"] = 1000
+            elif entry.data == b"close":
+                self.apply_close(1000.0)
+            else:
+                return b"accepted" if self.is_open("lot", entry) else b"closed"
+            return None
+
+    # The late bids precede the "close" entry, and the one from a fast clock does not close the lot for the next.
+    results = check_state_machine(
+        Auctions, [b"open", (b"bid", 1000), (b"bid", 1800), (b"bid", 999.9), b"close", (b"bid", 999)]
+    )
+    assert results == [None, b"closed", b"closed", b"accepted", None, b"closed"]
+
+
 def test_own_lifespan_is_the_one_that_ends_a_failed_process() -> None:
     root = Path(__file__).parents[2]
     (line,) = re.findall(r"own lifespan function.*`(async with .*?)`", (root / "docs/recipes.md").read_text("utf-8"))

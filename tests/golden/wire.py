@@ -264,6 +264,7 @@ def log_responses() -> Samples:
     yield "Follow", ask("1", Protocols.FOLLOW, 3, cluster.peers["1"].running.raft.current_term)
     cluster.peers["1"].compact(2)
     yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS)
+    yield "FindTime", ask("1", Protocols.FIND_TIME, 1_900_000_000)
     yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0)
     yield "stream probe", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True)
     yield "snapshot chunk", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True, reply=1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -125,6 +126,22 @@ def test_zmq_raft_readers_with_trimmed_log(tmp_path: Path) -> None:
             # The subscriber of zmq-raft 0.5.0 fails at a snapshot, even with its own peers. It must not skip the gap.
             before_gap.wait_event("item", "error")
             assert next(before_gap.received(), marker) == marker
+
+
+def test_since_with_zmq_raft_leader(tmp_path: Path) -> None:
+    now = int(time.time())
+    with MixedCluster(tmp_path, NODE) as cluster:
+        client = cluster.client()
+        for offset in (-50, -30, -40, -20, -60):
+            client.request_update(new_request_id(now + offset), b"%d" % offset)
+        for offset, expected in {-50: b"-50-30-40-20-60", -40: b"-30-40-20-60", -29: b"-20-60", -19: b""}.items():
+            with ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, since=now + offset, follow=False) as entries:
+                assert b"".join(entry.data for entry in entries if entry.is_state) == expected
+        with ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, since=now - 10) as entries:
+            client.request_update(new_request_id(now - 11), b"too old")
+            client.request_update(new_request_id(now - 10), b"new")
+            entry = entries.get(60)
+            assert (entry.data, entry.timestamp) == (b"new", now - 10)
 
 
 def test_zmq_raft_peer_sub_with_zmqraft_leader(tmp_path: Path) -> None:

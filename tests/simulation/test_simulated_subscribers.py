@@ -8,6 +8,7 @@ from simulator.run import PLAIN, Workload, run_seed
 from zmqraft.client.session.splicer import Splicer
 from zmqraft.client.session.subscription import Subscription
 from zmqraft.protocol import EntryBatch
+from zmqraft.storage.log.indexed_log import TimeIndex
 
 SEEDS = range(1, 101)
 EVENTS = {"broadcasts", "finished subscribers", "lagging subscribers", "overtaken subscribers", "subscribed entries"}
@@ -31,6 +32,14 @@ def test_finds_subscriber_that_skips_one_entry(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
+def test_finds_search_that_starts_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mutant's hint skips the first second."""
+    first_since = TimeIndex.first_since
+    monkeypatch.setattr(TimeIndex, "first_since", lambda index, seconds: first_since(index, seconds + 1))
+    assert "past an entry that since=" in first_violation()
+
+
+@pytest.mark.slow
 def test_finds_subscriber_that_never_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The mutant never releases buffer space."""
     monkeypatch.setattr(Subscription, "consumed", lambda *_: None)
@@ -40,7 +49,7 @@ def test_finds_subscriber_that_never_catches_up(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "events"),
-    [(PLAIN, EVENTS), (Workload(subscriber_share=1.0), {*EVENTS, "subscribed snapshots"})],
+    [(PLAIN, {*EVENTS, "found times"}), (Workload(subscriber_share=1.0), {*EVENTS, "subscribed snapshots"})],
     ids=["plain", "log"],
 )
 def test_every_event_happens(workload: Workload, events: set[str]) -> None:

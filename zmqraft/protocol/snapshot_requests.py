@@ -37,6 +37,9 @@ class RequestIdPages:
         self.snapshot_index: int | None = None
         #: Ids with a timestamp up to this one may be missing. It covers the ids that expire during the download.
         self.expired_until = 0
+        #: `SnapshotContext.timestamp_max` of the newest snapshot that any response came from. It holds for older ones.
+        self.timestamp_max: int | None = None
+        self._newest_index = 0
         self._pages: list[bytes] = []
 
     @property
@@ -44,11 +47,14 @@ class RequestIdPages:
         """The index up to which the ids are complete."""
         return max(self.next_index - 1, self.snapshot_index or 0)
 
-    def add(self, snapshot_index: int, expired_until: int, page: bytes) -> None:
+    def add(self, snapshot_index: int, expired_until: int, page: bytes, timestamp_max: int | None) -> None:
         """Add the response to a request for `next_index`, or raise RemoteProtocolError if it is malformed."""
         if len(page) % RECORD_SIZE:
             raise RemoteProtocolError(f"packed request ids must have {RECORD_SIZE} bytes each, not {len(page)} in all")
         self.expired_until = max(self.expired_until, expired_until)
+        if snapshot_index >= self._newest_index:
+            self._newest_index = snapshot_index
+            self.timestamp_max = timestamp_max
         if not page:
             self.snapshot_index = snapshot_index
             return

@@ -103,7 +103,7 @@ def test_argument_is_one_entry(config: Path) -> None:
     sent = json.loads(printed("log", "append", *options, "two\nlines"))
     entry = json.loads(printed("log", "read", *options, "--from", str(sent["index"])))
     assert entry.pop("term") >= 1
-    assert entry == {**sent, "type": "STATE", "data": "two\nlines"}
+    assert entry == {**sent, "type": "STATE", "timestamp": int(sent["requestId"][:8], 16), "data": "two\nlines"}
 
 
 def test_retry_with_request_id(config: Path) -> None:

@@ -331,7 +331,7 @@ def test_backup_copies_all_pages(cluster: VirtualCluster, source: Peer, compacts
 
 
 def test_older_version_gets_a_cutoff_instead_of_a_page(cluster: VirtualCluster, source: Peer) -> None:
-    index, expired_until, page, _ = ask_for_ids(cluster)
+    index, expired_until, page, *_ = ask_for_ids(cluster)
     assert (expired_until, page) == (source.log.request_index.latest_seconds(index), b"")
 
 

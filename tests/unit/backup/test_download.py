@@ -97,7 +97,7 @@ def downloaded_with_pages(items: list[EntriesItem], pages: list[object], *, is_r
         if isinstance(page, Exception):
             raise page
         assert first_index == page[0]
-        return (*page[1:], ())
+        return (*page[1:], None, ())
 
     file = io.BytesIO()
     with scripted_leader([("a", URL)], 9, items, []) as cluster:

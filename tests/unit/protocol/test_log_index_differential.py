@@ -25,7 +25,7 @@ HOSTILE: list[Any] = [
 #: Methods of a batch that take positions or indexes, and how many of them.
 METHODS = [
     *(("entry", 1), ("term", 1), ("type", 1), ("request_id", 1), ("payload", 1)),
-    *(("slice", 2), ("count_within", 1), ("prefix_of_size", 1), ("with_first_index", 1)),
+    *(("slice", 2), ("count_before", 1), ("count_within", 1), ("prefix_of_size", 1), ("with_first_index", 1)),
     *(("frames", 0), ("term_runs", 0), ("config_positions", 0), ("__len__", 0), ("__repr__", 0)),
 ]
 ATTRIBUTES = ["data", "ends", "size", "first_index", "last_index"]

@@ -315,3 +315,16 @@ def test_task_that_apply_awaits_cannot_submit() -> None:
 
     with pytest.raises(RuntimeError, match="cannot submit"):
         check_state_machine(Paying, UPDATES)
+
+
+def test_updates_can_have_timestamps() -> None:
+    class Clock(StateMachineBase):
+        def apply(self, entry: LogEntry) -> bytes:
+            return b"%s at %d" % (entry.data, entry.timestamp)
+
+    started_at = int(time.time())
+    *chosen, default = check_state_machine(Clock, [(b"tea", 1_800_000_000.9), (b"jam", 0), b"milk"])
+    assert chosen == [b"tea at 1800000000", b"jam at 0"]
+    assert default in [b"milk at %d" % seconds for seconds in range(started_at, int(time.time()) + 1)]
+    with pytest.raises(ValueError, match="Unix time in seconds"):
+        check_state_machine(Clock, [(b"tea", 1_800_000_000_000)])

@@ -79,6 +79,7 @@ class _Manifest:
     size: int = 0
     context_size: int = 0
     requests_expired_until: int = 0
+    timestamp_max: int | None = None
     #: The CRC32C of each part.
     checksums: list[int] = field(default_factory=list)
 
@@ -189,6 +190,7 @@ class StoredSnapshots:
             size=size,
             context_size=len(header),
             requests_expired_until=context.requests_expired_until,
+            timestamp_max=context.timestamp_max,
         )
         self._known[manifest.number] = weakref.ref(manifest)
         return _Writer(_StoredSnapshot(manifest, self._read_part), header, self._put)
@@ -280,6 +282,10 @@ class _StoredSnapshot(SnapshotBase):
     @property
     def requests_expired_until(self) -> int:
         return self.manifest.requests_expired_until
+
+    @property
+    def timestamp_max(self) -> int | None:
+        return self.manifest.timestamp_max
 
     def read(self, offset: int, size: int) -> bytes:
         start = self.manifest.context_size
