@@ -141,7 +141,7 @@ class Poller:
     def __init__(self, peer_id: str, secret: bytes) -> None:
         is_peer = True  # Asks for the complete configuration, too.
         self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
-        self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, peer_id)
+        self._poll_fields = (constants.REQUEST_LOG_INFO, secret, peer_id)
         self.reports: dict[str, PollResponse] = {}
         #: The number of the latest round.
         self.round = 0
@@ -156,7 +156,7 @@ class Poller:
         self.deadline = -math.inf
         self._interval = _INTERVAL_MIN
 
-    def poll(self, peer_ids: Collection[str], now: float) -> list[LinkAction]:
+    def poll(self, peer_ids: Collection[str], now: float, *, is_leader: bool) -> list[LinkAction]:
         """Return the requests to these peers if a round is due, and discard the state of all other peers."""
         if not self._polled.issuperset(peer_ids):
             self.poll_now()
@@ -174,7 +174,7 @@ class Poller:
         number = (self.round % 256**_ROUND_SIZE).to_bytes(_ROUND_SIZE, "little")
         # The configuration is requested first, so that the last index in the report includes the configuration's entry.
         config_request = [number + _CONFIG_TAG, *self._config_request]
-        log_request = [number + _LOG_INFO_TAG, *self._log_request]
+        log_request = [number + _LOG_INFO_TAG, *Protocols.POLL.encode_request(*self._poll_fields, is_leader)]
         actions = []
         for peer_id in peer_ids:
             actions.append(LinkAction(peer_id, (config_request, None), keep=True))
