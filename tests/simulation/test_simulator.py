@@ -21,17 +21,18 @@ from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
 from simulator.disk import PowerCut, SimulatedDisk
 from simulator.environment import Violation
-from simulator.fault_plan import APPLICATION_KINDS, KINDS, Fault, draw_faults
+from simulator.fault_plan import APPLICATION_KINDS, KINDS, REPLICA_KINDS, Fault, draw_faults
 from simulator.faults import Faults
 from simulator.machine import KeyValueMachine, encode_command
 from simulator.network import Network
 from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
-from simulator.run import OBJECTS, PLAIN, SUBSCRIBER_SHARE, Workload, run_seed, shrink
+from simulator.run import OBJECTS, PLAIN, REPLICA_SHARE, SUBSCRIBER_SHARE, Workload, run_seed, shrink
 from simulator.thresholds import draw_thresholds
 from simulator.trace import Trace
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
+from zmqraft.server.engine.engine import Engine
 from zmqraft.storage import MemorySnapshot
 
 ROOT = Path(__file__).parent.parent.parent
@@ -72,7 +73,8 @@ def fresh_seed() -> int:
 
 def check(seed: int, workload: Workload) -> None:
     share = workload.subscriber_share or SUBSCRIBER_SHARE
-    result = run_seed(seed, workload=replace(workload, thresholds=None, subscriber_share=share))
+    workload = replace(workload, thresholds=None, subscriber_share=share, replica_share=REPLICA_SHARE)
+    result = run_seed(seed, workload=workload)
     options = "--objects " * workload.has_applications + "--plain " * workload.is_plain
     assert result.violation is None, (
         f"{result.message}\nthresholds: {draw_thresholds(seed, has_applications=workload.has_applications)}\n"
@@ -140,8 +142,10 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
             [*KINDS, "disk wipe during a membership change", "snapshot repair", "power cut after a kill", *CALL_EVENTS],
         ),
         (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS]),
+        (Workload(replica_share=1.0), [*REPLICA_KINDS, *command.REPLICA_EVENTS]),
+        (replace(OBJECTS, replica_share=1.0), command.REPLICA_EVENTS),
     ],
-    ids=["log", "objects"],
+    ids=["log", "objects", "replica", "replica of objects"],
 )
 def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str]) -> None:
     missing = set(kinds)
@@ -150,6 +154,11 @@ def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str])
         if not missing:
             break
     assert not missing
+
+
+def test_replica_that_seeks_admission_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Engine, "_seeks_admission", lambda engine, now: not engine.raft.is_admitted)
+    assert run_seed(1, [], workload=Workload(replica_share=1.0)).violation == "read replica"
 
 
 @pytest.mark.slow

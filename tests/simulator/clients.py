@@ -177,6 +177,7 @@ class SimulatedClient:
         """Request a membership change to the peers ``ids``."""
         self._counter += 1
         cluster = self._cluster
+        cluster.invariants.uninvited_spares -= {*ids}
         members = [[peer_id, cluster.url_of(peer_id)] for peer_id in ids]
         frames = Protocols.CONFIG_UPDATE.encode_request(constants.CONFIG_UPDATE, SECRET, members)
         self._send_new(_Pending(self._new_request_id(), frames, None))

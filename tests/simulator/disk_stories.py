@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from simulator.cluster import SPARE_ID
 from simulator.disk_services import (
     MIB,
     WRITE_RATE,
@@ -106,13 +107,22 @@ class Story:
 
     def non_member_returns(self) -> None:
         """A peer that waits to be added is down for a while."""
+        self._service.add("4", [*self._service.ids])
+        self._interrupt_non_member("4")
+
+    def replica_returns(self) -> None:
+        """A read replica is down for a while."""
+        self._service.add_spare()
+        self._interrupt_non_member(SPARE_ID)
+
+    def _interrupt_non_member(self, peer_id: str) -> None:
         service = self._service
-        service.start(service.add("4", [*service.ids]).id)
+        service.start(peer_id)
         self._write(self._plan.before)
         self._catch_up()
-        service.kill("4")
+        service.kill(peer_id)
         self._write(self._plan.missed)
-        service.start("4")
+        service.start(peer_id)
 
     def new_disks(self) -> None:
         """One leader after another loses its disk. Each copies its successor's log, so any excess could add up."""
@@ -170,7 +180,7 @@ class Story:
         old_count = len(committed)
 
         def is_current(peer: SimulatedPeer) -> bool:
-            is_admitted = peer.running.raft.is_admitted or peer.id == "4"
+            is_admitted = peer.running.raft.is_admitted or peer.id in ("4", SPARE_ID)
             return peer.running.last_applied > max(old_count, len(committed) - _LAG_MAX) and is_admitted
 
         service.run_until(lambda: all(map(is_current, service.alive)), _STEP_S, "all peers to catch up")
@@ -185,4 +195,5 @@ STORIES: Final[dict[str, Callable[[Story], None]]] = {
     "non-member returns": Story.non_member_returns,
     "new disks": Story.new_disks,
     "dead member": Story.dead_member,
+    "replica returns": Story.replica_returns,
 }

@@ -83,6 +83,11 @@ APPLICATION_KINDS: dict[str, _Limits] = {
     "membership change": (0.15, 0.0, 1, 5, 2),
     "peer list change": (0.05, 0.5, 1, 3, 1),
 }
+#: The kinds that runs with a spare add. Without the first, the spare runs from the start.
+REPLICA_KINDS: dict[str, _Limits] = {
+    "late spare": (0.3, 0.0, 0, 1, 1),
+    "promotion or removal": (0.4, 0.0, 0, 1, 3),
+}
 
 
 def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -> list[Fault]:
@@ -95,6 +100,14 @@ def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -
     kinds = [kind for kind in possible if random.random() < possible[kind][0]] or [random.choice(list(possible))]
     faults = [fault for kind in kinds for fault in _plan_kind(kind, possible[kind], random, seconds)]
     return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.number))
+
+
+def with_replica_faults(faults: list[Fault], seed: int, seconds: float) -> list[Fault]:
+    """Return a seed's faults together with those of its spare, sorted by time."""
+    random = Random(f"{seed} replica faults")
+    kinds = [kind for kind, limits in REPLICA_KINDS.items() if random.random() < limits[0]]
+    added = [fault for kind in kinds for fault in _plan_kind(kind, REPLICA_KINDS[kind], random, seconds)]
+    return sorted(faults + added, key=lambda fault: fault.at)
 
 
 def _scaled(limits: _Limits) -> _Limits:

@@ -16,7 +16,7 @@ from random import Random
 
 from simulator.applications import Applications
 from simulator.clients import SimulatedClient
-from simulator.cluster import SimulatedCluster
+from simulator.cluster import SPARE_ID, SimulatedCluster
 from simulator.disk import DISK_SIZE, SECTOR_SIZE, PowerCut, ProcessKilled, SimulatedDisk
 from simulator.environment import Violation
 from simulator.fault_plan import Fault
@@ -35,7 +35,7 @@ from zmqraft.storage.log.torn_tail import SuspectEntryError
 
 __all__ = ["Faults"]
 
-#: The maximum number of peers, including added peers.
+#: The maximum number of peers, including added peers but not the spare.
 _PEERS_MAX = 7
 #: The maximum number of entries without data in a torn zmq-raft append.
 _UNWRITTEN_ENTRIES_MAX = 3
@@ -559,7 +559,7 @@ class Faults:
 
     def _list_other_members(self, victim: SimulatedPeer) -> None:
         """A peer that lists only itself could not rejoin without its data."""
-        if len(victim.settings.peers) == 1:
+        if len(victim.settings.peers) == 1 and victim.id != SPARE_ID:
             self._cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
 
     def _erase(self, victim: SimulatedPeer, seconds: float) -> None:
@@ -593,7 +593,10 @@ class Faults:
 
     @property
     def _all_are_admitted(self) -> bool:
-        return all(map(self._cluster.invariants.is_admitted, self._cluster.ids))
+        """Whether all peers are admitted, except a spare that is nobody's member."""
+        cluster = self._cluster
+        may_vote = any(SPARE_ID in configuration for configuration in cluster.invariants.configurations.values())
+        return all(map(cluster.invariants.is_admitted, cluster.ids if may_vote else cluster.regular_ids))
 
     def _slow_disk(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
@@ -748,28 +751,51 @@ class Faults:
 
     def _membership_change(self, fault: Fault, random: Random) -> None:
         """Change the membership to a random set, which may include new and previously removed peers."""
-        cluster, leader = self._cluster, self._cluster.leader()
-        if (
-            leader is None
-            or leader.running.raft.is_reconfiguring
-            or not self._operator().is_idle
-            or not self._all_are_admitted
-        ):
+        cluster = self._cluster
+        voters = self._changeable_members()
+        if not voters:
             self._retry(fault)
             return
-        voters = set(leader.running.raft.configuration.urls)
-        if random.random() < 0.7 and len(cluster.ids) < _PEERS_MAX:
-            new = str(len(cluster.ids) + 1)
+        if random.random() < 0.7 and len(cluster.regular_ids) < _PEERS_MAX:
+            new = str(len(cluster.regular_ids) + 1)
             cluster.add(new, sorted(voters))
             cluster.start(new)
         # Choose only peers that know all members, because a peer may ignore unknown ones (docs/protocol.md, "Elections
         # and commits").
         candidates = [peer.id for peer in cluster.alive if voters <= {peer.id, *peer.running.raft.configuration.urls}]
         ids = sorted(random.sample(candidates, min(int(fault.value), len(candidates))))
+        self._change_members(fault, ids, random)
+
+    def _late_spare(self, fault: Fault, random: Random) -> None:
+        self._cluster.add_spare()
+        self._start(SPARE_ID)
+        self.delivered[fault.kind] += 1
+
+    def _promotion_or_removal(self, fault: Fault, random: Random) -> None:
+        """Add the spare to the members, or remove it if it is one."""
+        voters = self._changeable_members()
+        if SPARE_ID in self._cluster.peers and voters - {SPARE_ID}:
+            self._change_members(fault, sorted(voters ^ {SPARE_ID}), random)
+        else:
+            self._retry(fault)
+
+    def _changeable_members(self) -> set[str]:
+        """Return the ids of the members if an operator may change them now, and otherwise no ids."""
+        leader = self._cluster.leader()
+        if (
+            leader is None
+            or leader.running.raft.is_reconfiguring
+            or not self._operator().is_idle
+            or not self._all_are_admitted
+        ):
+            return set()
+        return set(leader.running.raft.configuration.urls)
+
+    def _change_members(self, fault: Fault, ids: list[str], random: Random) -> None:
         self._requested_members = ids
         self._wipes_during_change = random.random() < 0.5
         self._operator().change_members(ids)
-        self.delivered["membership change"] += 1
+        self.delivered[fault.kind] += 1
 
     def _peer_list_change(self, fault: Fault, random: Random) -> None:
         """Grow the cluster like a rolling deployment: start new peers with the full list, then restart the rest."""
@@ -777,7 +803,7 @@ class Faults:
         if not cluster.invariants.committed:
             self._retry(fault)
             return
-        old = [*cluster.ids]
+        old = cluster.regular_ids
         new = [str(number + 1) for number in range(len(old), min(len(old) + int(fault.value), _PEERS_MAX))]
         for peer_id in new:
             cluster.add(peer_id, old + new)

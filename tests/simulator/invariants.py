@@ -171,6 +171,8 @@ class Invariants(Agreement):
         self._joint: dict[Fingerprint, set[str]] = {}
         #: The request ids of the membership changes requested by clients.
         self.requested_changes: set[bytes] = set()
+        #: The spares that no operator has tried to add.
+        self.uninvited_spares: set[str] = set()
         self._first_members: dict[str, str] = {}
         #: Each peer's latest configuration.
         self.configurations: dict[str, ClusterConfiguration] = {}
@@ -232,6 +234,8 @@ class Invariants(Agreement):
 
     def _check_admission(self, peer: SimulatedPeer, model: _PeerModel) -> None:
         """Check that admitting a peer cannot break a vote or acknowledgment that other peers still rely on."""
+        if peer.id in self.uninvited_spares:
+            raise Violation("read replica", f"{peer.id} is admitted, although nobody has tried to add it")
         raft = peer.running.raft
         others = {other.id: other.running.raft for other in self._peers.values() if other.engine and other is not peer}
         for term, candidate_id in model.votes.items():
@@ -517,6 +521,11 @@ class Invariants(Agreement):
         """Check that a candidate has persisted its term and vote. A pre-vote needs neither."""
         if not Protocols.PRE_VOTE.decode_request(frames[1:])[6]:
             self._check_vote_durable(peer, decode_uint(frames[4]), peer.id)
+
+    def on_log_info_request(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
+        """Check that a read replica sends no poll, which has its id after the secret and makes a leader append."""
+        if peer.id in self.uninvited_spares and any(frames[3:4]):
+            raise Violation("read replica", f"{peer.id} polls for admission, although nobody has tried to add it")
 
     def on_append_sent(self, peer: SimulatedPeer, frames: Sequence[bytes]) -> None:
         """Check that a leader has persisted its term before it sends entries."""
