@@ -326,3 +326,17 @@ def test_subscriber_of_a_plain_log() -> None:
         client.request_update(None, b"read")
         assert subscriber.get_batch(timeout=WAIT_TIMEOUT_S)[-1].data == b"read"
     assert subscriber.closed
+
+
+@pytest.mark.quick
+def test_read_replica() -> None:
+    with LocalCluster(Total, size=1, replicas=1) as cluster:
+        client = cluster.client()
+        client.apply(b"2")
+        cluster.crash("b")
+        client.apply(b"3")
+        replica = cluster.restart("b")
+        assert cluster.machines["b"].total == 5
+        assert [*replica.peers] == [cluster.leader().id] == ["a"]
+    with pytest.raises(ValueError, match="replicas must be between 0 and 23, not 24"):
+        LocalCluster(replicas=24)
