@@ -50,6 +50,14 @@ groups:
           summary: Follower {{ $labels.follower }} has been {{ $value | humanize }} entries behind for 5 minutes.
           remedy: Check that it is up, then check its disk and network.
 
+      - alert: ZmqraftReadReplicaBehind
+        expr: zmqraft_read_replica_following == 0 or zmqraft_read_replica_lag_entries > 10000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The read replica {{ $labels.peer }} has been cut off or far behind for 5 minutes.
+          remedy: Run zmqraft doctor, which shows the reason.
+
       - alert: ZmqraftDiskFilling
         expr: zmqraft_disk_free_bytes < 1e9 or predict_linear(zmqraft_disk_free_bytes[1h], 4 * 3600) < 0
         for: 10m

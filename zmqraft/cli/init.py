@@ -30,6 +30,7 @@ raft:
 """
 _SPARES = """\
   # These peers join when you run: zmqraft member add ID
+  # Until then, each can run as a read replica, after: zmqraft keys authorize keys/ID
   spares:
 {}
 """
@@ -42,7 +43,11 @@ _PORT = click.IntRange(1, 65535)
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.argument("addresses", metavar="[ID=]HOST:PORT...", nargs=-1, required=True)
 @click.option(
-    "--spare", "spares", multiple=True, metavar="[ID=]HOST:PORT", help="A peer to add later. Can be repeated."
+    "--spare",
+    "spares",
+    multiple=True,
+    metavar="[ID=]HOST:PORT",
+    help="A read replica, or a peer to add later. Can be repeated.",
 )
 @click.option(
     "--data-dir",
@@ -120,6 +125,8 @@ def init(
         "For a state machine, use ZmqRaft.from_config or --state-machine.\n"
         f"For a plain log: zmqraft run -c {config} {first}"
     )
+    for spare_id in ids[len(addresses) :]:
+        notice(f"To run {spare_id} as a read replica, first run: zmqraft keys authorize {keys / spare_id}")
 
 
 def _moved(urls: list[str], first_port: int | None) -> dict[str, str]:

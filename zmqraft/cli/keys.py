@@ -9,10 +9,11 @@ import click
 
 from zmqraft.cli.output import Output, notice
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, new_secret_key, public_key_of
+from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, new_secret_key, public_key_of, read_authorized_keys
 from zmqraft.storage.fs.file_system import inherit_owner, open_guarded
 
 _ROLES = [role.name.lower() for role in KeyRole]
+_REPLICA_ROLES = ["reader", "writer"]
 _AUTHORIZED_HEADER = """\
 # Authorized client keys, one per line: role (reader, writer or admin), public key, name.
 # Peers reload this file when it changes. Keep it identical on all of them.
@@ -46,6 +47,28 @@ def new(path: Path, role: str) -> None:
 
 @keys.command()
 @click.argument("path", type=click.Path(path_type=Path))
+@click.option("--role", type=click.Choice(_REPLICA_ROLES), default="reader", show_default=True, help="Role of the key.")
+def authorize(path: Path, role: str) -> None:
+    """Let a spare run as a read replica.
+
+    Adds the public key of the spare's key file to authorized_keys in the same directory. Copy that file to all peers,
+    which reload it automatically. A replica needs the role writer to forward writes, or to take locks.
+
+    Example: zmqraft keys authorize cluster/keys/d
+    """
+    public = Keys(path).public
+    authorized = path.with_name(AUTHORIZED_NAME)
+    # Peers refuse a file that lists a key twice.
+    if (old_role := authorized_role(authorized, public)) is not None:
+        raise ConfigurationError(
+            f"{authorized} already lists the key of {path.name} with the role {old_role}; to change that, edit its line"
+        )
+    _append_authorized(path, public, role)
+    notice(f"authorized {path.name} with the role {role}. Copy {authorized} to all peers.")
+
+
+@keys.command()
+@click.argument("path", type=click.Path(path_type=Path))
 def public(path: Path) -> None:
     """Print the public key of a key file."""
     Output().line(Keys(path).public)
@@ -59,17 +82,35 @@ def create_key(path: Path, role: str) -> str:
     create_file(path, f"# A key with the role {role}. Keep this file secret.\nsecret {secret}\n", 0o600)
     inherit_owner(str(path))
     if role != "peer":
-        authorized = path.with_name(AUTHORIZED_NAME)
-        if not authorized.exists():
-            create_file(authorized, _AUTHORIZED_HEADER, 0o644)
-            inherit_owner(str(authorized))
-        with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
-            file.seek(0)
-            # Start on a new line, because some editors omit the final newline.
-            if not file.read().endswith("\n"):
-                file.write("\n")
-            file.write(f"{role} {public} {path.name}\n")
+        _append_authorized(path, public, role)
     return public
+
+
+def authorized_role(authorized: Path, public: str) -> str | None:
+    """Return the role of a public key in an ``authorized_keys`` file, or None if the file is missing or lacks the key.
+
+    Raises:
+        ConfigurationError: The file is unusable.
+    """
+    roles = read_authorized_keys(authorized) if authorized.exists() else {}
+    if public not in roles:
+        return None
+    role, _ = roles[public]
+    return role.name.lower()
+
+
+def _append_authorized(path: Path, public: str, role: str) -> None:
+    """Add the public key of the key file at ``path`` to ``authorized_keys``."""
+    authorized = path.with_name(AUTHORIZED_NAME)
+    if not authorized.exists():
+        create_file(authorized, _AUTHORIZED_HEADER, 0o644)
+        inherit_owner(str(authorized))
+    with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
+        file.seek(0)
+        # Start on a new line, because some editors omit the final newline.
+        if not file.read().endswith("\n"):
+            file.write("\n")
+        file.write(f"{role} {public} {path.name}\n")
 
 
 def create_directory(path: Path, mode: int) -> None:

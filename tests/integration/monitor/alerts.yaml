@@ -19,6 +19,9 @@ tests:
       - {series: 'zmqraft_last_index{instance="a:80", peer="a"}', values: "50000x530"}
       - {series: 'zmqraft_follower_match_index{instance="a:80", peer="a", follower="b"}', values: "100x530"}
       - {series: 'zmqraft_follower_match_index{instance="a:80", peer="a", follower="c"}', values: "49999x530"}
+      - {series: 'zmqraft_read_replica_following{instance="d:80", peer="d"}', values: "1x30 0x500"}
+      - {series: 'zmqraft_read_replica_following{instance="e:80", peer="e"}', values: "1x530"}
+      - {series: 'zmqraft_read_replica_lag_entries{instance="e:80", peer="e"}', values: "500x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
       - {series: 'zmqraft_compaction_failing{instance="a:80", peer="a"}', values: "0x30 1x500"}
@@ -79,6 +82,7 @@ tests:
           - {labels: '{alertname="ZmqraftFrequentElections"}', value: 1}
           - {labels: '{alertname="ZmqraftSlowSyncs"}', value: 1}
           - {labels: '{alertname="ZmqraftFollowerBehind"}', value: 1}
+          - {labels: '{alertname="ZmqraftReadReplicaBehind"}', value: 1}
           - {labels: '{alertname="ZmqraftDiskFilling"}', value: 1}
           - {labels: '{alertname="ZmqraftCompactionFailing"}', value: 1}
           - {labels: '{alertname="ZmqraftFilesDamaged"}', value: 1}

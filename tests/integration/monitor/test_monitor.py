@@ -97,7 +97,10 @@ def test_every_metric_is_documented(tmp_path: Path) -> None:
         line.split("`")[1].removesuffix("_total") for line in text.splitlines() if line.startswith("| `zmqraft_")
     }
     # test_scrub.py covers this metric, which is absent until the first scrub.
-    assert names | {"zmqraft_last_scrub_timestamp_seconds"} == documented
+    names.add("zmqraft_last_scrub_timestamp_seconds")
+    # test_read_replicas.py covers these.
+    names |= {f"zmqraft_read_replica_{name}" for name in ("following", "lag_entries", "contact_age_seconds")}
+    assert names == documented
 
 
 RELEASED = threading.Event()

@@ -189,6 +189,8 @@ def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
     with suppress(*STATUS_ERRORS):
         if others := cluster.diverged.get(peer.id):
             member["divergedFrom"] = names(others)
+    if peer in cluster.read_replicas:
+        member["isReplica"] = True
     if (log := peer.log) is not None:
         copied = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()}
         member["status"] = copied | {

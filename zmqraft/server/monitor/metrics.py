@@ -62,6 +62,10 @@ _FOLLOWER_GAUGES: Final = (
     ("follower_contact_age_seconds", "Time since the follower's last response.", "contactSeconds"),
     ("follower_round_trip_seconds", "Recent round-trip time, including the follower's sync.", "roundTripSeconds"),
 )
+_READ_REPLICA_GAUGES: Final = (
+    ("read_replica_lag_entries", "Number of committed entries that the read replica has not applied.", "lagEntries"),
+    ("read_replica_contact_age_seconds", "Time since a leader last served the read replica.", "lastContactSeconds"),
+)
 _OBJECT_COUNTERS: Final = (
     ("replica_failures", "Number of times that the replica has failed.", "failures"),
     ("timers_evicted", "Number of failed timers that were evicted from their list.", "evictedTimers"),
@@ -187,6 +191,12 @@ class _Families:
                 followers = status.get("followers", {}).items()
                 samples = {(peer_id,): values[key] for peer_id, values in followers if values[key] is not None}
                 yield self._family(GaugeMetricFamily, name, text, samples, "follower")
+        with _if_present:
+            text = "Whether the read replica follows its cluster."
+            yield self.gauge("read_replica_following", text, status["replica"]["problem"] is None)
+        for name, text, key in _READ_REPLICA_GAUGES:
+            with _if_present:
+                yield self.gauge(name, text, status["replica"][key])
         if (objects := status.get("objects")) is not None:
             yield from self._from_objects(objects)
 

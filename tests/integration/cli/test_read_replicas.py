@@ -1,0 +1,233 @@
+"""Operating a read replica of an encrypted cluster: authorize, watch, promote, remove, repair and recover from it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
+from support.local_cluster import SteadyCluster, wait_for
+from support.process import running_peer
+from support.variants import Words
+from zmqraft import KeyValue, Peer
+from zmqraft.config.loading import load_settings
+from zmqraft.errors import CorruptionError
+from zmqraft.monitor import PeerCollector
+from zmqraft.server.monitor.dashboard import Dashboard
+from zmqraft.server.monitor.source import PeerHealth, source_of
+from zmqraft.server.runtime.peer import ZmqRaft
+
+TIMEOUT = ("--timeout", str(WAIT_TIMEOUT_S))
+WORD = b"unmistakable"
+
+
+def init(directory: Path, members: str = "a") -> Path:
+    """Return a file with these members, and the spare "d"."""
+    names = f"{members}d"
+    *peers, d = (f"{name}=127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True))
+    result = run_command("init", directory, *peers, "--spare", d)
+    assert f"zmqraft keys authorize {directory}/keys/d\n" in result.stderr.decode()
+    return directory / "cluster.yaml"
+
+
+def authorize(config: Path) -> None:
+    assert run_command("keys", "authorize", config.parent / "keys/d").returncode == 0
+
+
+def start(cluster: SteadyCluster, config: Path, ids: str) -> list[ZmqRaft]:
+    return [cluster.add(load_settings(config, id=name), Words()) for name in ids]
+
+
+def count(peer: ZmqRaft) -> bytes | None:
+    return peer.query(WORD, timeout=WAIT_TIMEOUT_S)
+
+
+def metrics(peer: ZmqRaft) -> dict[str, float]:
+    return {each.name: each.samples[0].value for each in PeerCollector(peer).collect() if "read_replica" in each.name}
+
+
+def records(*arguments: Any) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in run_command(*arguments, "--json").stdout.splitlines()]
+
+
+def damage(directory: Path) -> None:
+    (path,) = (each for each in directory.rglob("*") if each.is_file() and WORD in each.read_bytes())
+    path.write_bytes(path.read_bytes().replace(WORD, WORD.upper()))
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Path:
+    return init(tmp_path)
+
+
+@pytest.fixture
+def cluster(config: Path) -> Iterator[SteadyCluster]:
+    """The member "a" and the read replica "d", which have applied one `WORD`, and then another entry."""
+    authorize(config)
+    with SteadyCluster() as cluster:
+        a, d = start(cluster, config, "ad")
+        for word in (WORD, b"other"):
+            a.apply(word, timeout=WAIT_TIMEOUT_S)
+        assert count(d) == b"1"
+        yield cluster
+
+
+@pytest.mark.quick
+def test_authorize(config: Path) -> None:
+    keys = config.parent / "keys"
+    authorize(config)
+    assert run_command("keys", "new", keys / "e", "--role", "peer").returncode == 0
+    assert run_command("keys", "authorize", keys / "e", "--role", "writer").returncode == 0
+    assert_fails_in_one_line(run_command("keys", "authorize", keys / "d"), "already lists", "reader")
+    _, d, e = (line for line in (keys / "authorized_keys").read_text().splitlines() if not line.startswith("#"))
+    assert d == f"reader {printed('keys', 'public', keys / 'd').decode().strip()} d"
+    assert e.startswith("writer ")
+
+
+@pytest.mark.quick
+def test_healthy_replica_is_shown(cluster: SteadyCluster, config: Path) -> None:
+    status = run_command("status", "-c", config)
+    assert (status.returncode, status.stderr.count(b"\n")) == (0, 1), status.stderr
+    assert b"Read replicas: d lags by 0 entries." in status.stderr
+    assert [line.split()[2] for line in status.stdout.splitlines()[1:]] == [b"leader", b"replica"]
+    a, d = records("status", "-c", config)
+    assert ("replica" in a, d["isMember"], d["replica"]["lagEntries"]) == (False, False, 0)
+    doctor = run_command("doctor", "-c", config).stdout
+    assert b"1 of 1 members are up. Read replicas: d lags by 0 entries." in doctor
+    # The disk of a test may be slow or nearly full.
+    assert [each for each in records("doctor", "-c", config) if "disk" not in each["problem"]] == []
+    for peer in cluster.peers.values():
+        board = Dashboard()
+        board.update(source_of(peer).probe(WAIT_TIMEOUT_S))
+        assert {each["id"]: "isReplica" in each for each in board.to_json()["members"]} == {"a": False, "d": True}
+    assert metrics(cluster.peers["a"]) == {}
+    values = metrics(cluster.peers["d"])
+    assert (values["zmqraft_read_replica_following"], values["zmqraft_read_replica_lag_entries"]) == (1, 0)
+    assert "zmqraft_read_replica_contact_age_seconds" in values
+    wait_for(lambda: source_of(cluster.peers["d"]).readiness_error() is None, "readiness")
+
+
+@pytest.mark.quick
+def test_replica_without_leader_is_not_ready(config: Path) -> None:
+    with SteadyCluster() as cluster:
+        (d,) = start(cluster, config, "d")
+        assert "does not follow the cluster: no leader responds" in str(PeerHealth(lambda: d).readiness_error())
+        assert metrics(d) == {"zmqraft_read_replica_following": 0}
+
+
+def test_replica_of_objects_without_leader_is_not_ready(config: Path) -> None:
+    with Peer.from_config(config, KeyValue(), id="d", wait=False) as peer:
+        source = source_of(peer)
+        wait_for(lambda: "cluster: no leader responds" in str(source.readiness_error()), "the reason")
+
+
+def test_unauthorized_replica(config: Path) -> None:
+    with running_peer(config, "a"), running_peer(config, "d") as d:
+        d.wait_logged("d is a read replica. To add it: zmqraft member add -c FILE d")
+        d.wait_logged(f"zmqraft keys authorize {config.parent}/keys/d")
+        printed("log", "append", "-c", config, *TIMEOUT, input=b"entry")
+        (finding,) = (each for each in records("doctor", "-c", config) if "disk" not in each["problem"])
+        assert (finding["problem"], finding["peers"]) == ("replica not following", ["d"])
+        assert "zmqraft keys authorize" in finding["remedy"]
+        authorize(config)
+        wait_for(lambda: b"d lags by 0" in run_command("status", "-c", config).stderr, "the replica")
+
+
+@pytest.mark.quick
+def test_promotion_and_removal(cluster: SteadyCluster, config: Path) -> None:
+    assert run_command("member", "add", "d", "-c", config, *TIMEOUT).returncode == 0
+    assert [each["isMember"] for each in records("status", "-c", config)] == [True, True]
+    removal = run_command("member", "remove", "d", "-c", config, *TIMEOUT)
+    assert b"d keeps the role reader, because" in removal.stderr
+
+
+def test_removal_without_a_copy_of_the_authorized_keys(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
+    (tmp_path / "laptop").mkdir()
+    options = ("-c", config, "--keys", shutil.copy(tmp_path / "keys/admin", tmp_path / "laptop"), *TIMEOUT)
+    assert run_command("member", "add", "d", *options).returncode == 0
+    assert b"d keeps access if authorized_keys" in run_command("member", "remove", "d", *options).stderr
+
+
+@pytest.mark.quick
+def test_corrupt_entry_is_repaired_from_the_leader(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
+    cluster.peers["d"].close()
+    damage(tmp_path / "data/d")
+    (d,) = start(cluster, config, "d")
+    assert count(d) == b"1"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("compacted_id", ["a", "d"], ids=["entry that the leader has compacted", "snapshot"])
+def test_repair_that_needs_a_snapshot_fails(
+    cluster: SteadyCluster, config: Path, tmp_path: Path, compacted_id: str
+) -> None:
+    cluster.peers[compacted_id].compact(force=True, timeout=WAIT_TIMEOUT_S)
+    cluster.peers["d"].close()
+    directory = tmp_path / "data/d"
+    if compacted_id == "d":
+        (directory / "snap").write_bytes((directory / "snap").read_bytes().replace(WORD, WORD.upper()))
+    else:
+        damage(directory)
+    with pytest.raises(CorruptionError, match=r"key of a read replica.*move the data directory away"):
+        start(cluster, config, "d")
+
+
+def test_offline_tools(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
+    index = cluster.peers["d"].last_applied
+    cluster.peers["d"].close()
+    compaction = run_command(
+        "data", "compact", "-c", config, "-s", "support.variants:Words", "--force", "--index", str(index), "d"
+    )
+    assert compaction.returncode == 0, compaction.stderr
+    for command in ("verify", "inspect"):
+        assert run_command("data", command, tmp_path / "data/d").returncode == 0
+    (d,) = start(cluster, config, "d")
+    assert count(d) == b"1"
+
+
+@pytest.mark.parametrize("is_moved", [False, True], ids=["left under spares", "moved to peers"])
+def test_recovery_from_a_replica(tmp_path: Path, is_moved: bool) -> None:
+    config = init(tmp_path, "ab")
+    authorize(config)
+    with SteadyCluster() as cluster:
+        a, _, d = start(cluster, config, "abd")
+        a.apply(WORD, timeout=WAIT_TIMEOUT_S)
+        assert count(d) == b"1"
+    for name in "ab":
+        shutil.rmtree(tmp_path / "data" / name)
+    recovery = run_command("data", "recover", "-c", config, "--yes", "d")
+    assert (recovery.returncode, b"move d from spares to peers" in recovery.stderr) == (0, True), recovery.stderr
+    if is_moved:
+        lines = config.read_text().splitlines(keepends=True)
+        (line,) = (each for each in lines if 'id: "d"' in each)
+        config.write_text("".join(lines).replace(f"  spares:\n{line}", "").replace("  peers:\n", f"  peers:\n{line}"))
+    with SteadyCluster() as cluster:
+        d, a, b = start(cluster, config, "dab")
+        wait_for(lambda: all(sorted(peer.peers) == [*"abd"] and peer.is_admitted for peer in (a, b, d)), "the members")
+        assert d.apply(WORD, timeout=WAIT_TIMEOUT_S) == b"2"
+        assert count(a) == count(b) == b"2"
+
+
+@pytest.mark.quick
+def test_recovery_from_a_replica_of_objects(config: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Afterward, "a" is a follower whose ``peers`` setting lists only itself."""
+    authorize(config)
+    with (
+        Peer.from_config(config, KeyValue(), id="d", wait=False, timeout=WAIT_TIMEOUT_S) as d,
+        Peer.from_config(config, store := KeyValue(), id="a", timeout=WAIT_TIMEOUT_S) as a,
+    ):
+        a.apply(store.put, "key", 1)
+        d.refresh()
+    shutil.rmtree(tmp_path / "data/a")
+    assert run_command("data", "recover", "-c", config, "--yes", "d").returncode == 0
+    with (
+        Peer.from_config(config, KeyValue(), id="d", timeout=WAIT_TIMEOUT_S),
+        Peer.from_config(config, store := KeyValue(), id="a", timeout=WAIT_TIMEOUT_S),
+    ):
+        assert store.get("key") == 1
+    assert caplog.text.count("created a new, empty cluster") == 1
