@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -56,6 +57,11 @@ def following(spare_ids: str = "4", **options: Any) -> tuple[VirtualCluster, Pee
 
 def status(replica: Peer) -> Any:
     return replica.running.status(replica.now())["replica"]
+
+
+def warnings_of(peer: Peer, caplog: pytest.LogCaptureFixture) -> list[str]:
+    warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    return [text for text in warnings if text.startswith(peer.id)]
 
 
 def await_data(cluster: VirtualCluster, replica: Peer, data: bytes, seconds: float) -> None:
@@ -370,6 +376,18 @@ class TestProblems:
         cluster.heal()
         cluster.run_until(lambda: status(replica)["problem"] is None, 3.0)
 
+    def test_replica_logs_the_end_of_an_outage(self, caplog: pytest.LogCaptureFixture) -> None:
+        cluster, _, replica = following()
+        caplog.clear()
+        cluster.partition("123")
+        cluster.run(8.0)
+        cluster.heal()
+        cluster.run(4.0)
+        assert warnings_of(replica, caplog) == [
+            "4: this read replica does not follow the cluster: no leader responds",
+            "4: this read replica now follows the cluster",
+        ]
+
     def test_diverged_replica_adopts_neither_id_nor_entries(self) -> None:
         cluster, _, replica = following()
         cluster.crash(replica.id)
@@ -408,6 +426,26 @@ class TestMembership:
         assert replica.running.raft.known_leader_id == leader.id
         cluster.commit(b"second")
         await_data(cluster, replica, b"second", AT_ONCE)
+
+    def test_promotion_of_a_long_running_replica_logs_no_warning(self, caplog: pytest.LogCaptureFixture) -> None:
+        cluster, _, replica = following()
+        cluster.run(10.0)
+        caplog.clear()
+        cluster.request_change(cluster.leader().id, "1234")
+        cluster.run_until(lambda: replica.role == "follower", 3.0)
+        assert warnings_of(replica, caplog) == []
+
+    def test_removed_spare_follows_without_a_false_alarm(self, caplog: pytest.LogCaptureFixture) -> None:
+        cluster, _, replica = following()
+        cluster.change("1234")
+        cluster.run(10.0)
+        caplog.clear()
+        cluster.change("123")
+        cluster.run_until(lambda: replica.running.is_replica, 3.0)
+        for _ in range(40):
+            assert status(replica)["problem"] is None
+            cluster.run(0.1)
+        assert warnings_of(replica, caplog) == ["4: this peer was removed from the cluster, and is now a read replica"]
 
     def test_removed_spare_that_is_cut_off_has_no_leader(self) -> None:
         cluster, _, replica = following()
