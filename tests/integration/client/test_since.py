@@ -259,6 +259,7 @@ def test_command(trimmed: Deployment) -> None:
     assert read(-55, "--skip-compacted") == (0, "-55\n-40\n-45\n-30\n")
     _, line = read(-49, "--json", "--count", "1")
     assert json.loads(line)["timestamp"] == trimmed.now - 40
+    assert read(0, "--since", str(json.loads(line)["timestamp"])) == (0, "-40\n-45\n-30\n")
     for arguments in [], ["--json"]:
         status, message = read(-50, *arguments)
         assert (status, "add --skip-compacted" in message) == (1, True)
