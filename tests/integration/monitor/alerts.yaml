@@ -22,6 +22,8 @@ tests:
       - {series: 'zmqraft_read_replica_following{instance="d:80", peer="d"}', values: "1x30 0x500"}
       - {series: 'zmqraft_read_replica_following{instance="e:80", peer="e"}', values: "1x530"}
       - {series: 'zmqraft_read_replica_lag_entries{instance="e:80", peer="e"}', values: "500x530"}
+      - {series: 'zmqraft_read_replica_following{instance="f:80", peer="f"}', values: "1x530"}
+      - {series: 'zmqraft_read_replica_lag_entries{instance="f:80", peer="f"}', values: "0x30 20000x500"}
       - {series: 'zmqraft_disk_free_bytes{instance="a:80", peer="a"}', values: "15000000000-10000000x530"}
       - {series: 'zmqraft_disk_free_bytes{instance="b:80", peer="b"}', values: "20000000000x530"}
       - {series: 'zmqraft_compaction_failing{instance="a:80", peer="a"}', values: "0x30 1x500"}
@@ -82,7 +84,7 @@ tests:
           - {labels: '{alertname="ZmqraftFrequentElections"}', value: 1}
           - {labels: '{alertname="ZmqraftSlowSyncs"}', value: 1}
           - {labels: '{alertname="ZmqraftFollowerBehind"}', value: 1}
-          - {labels: '{alertname="ZmqraftReadReplicaBehind"}', value: 1}
+          - {labels: '{alertname="ZmqraftReadReplicaBehind"}', value: 2}
           - {labels: '{alertname="ZmqraftDiskFilling"}', value: 1}
           - {labels: '{alertname="ZmqraftCompactionFailing"}', value: 1}
           - {labels: '{alertname="ZmqraftFilesDamaged"}', value: 1}

@@ -216,6 +216,21 @@ def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
         wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
 
 
+@pytest.mark.quick
+def test_replica_of_a_plain_log_is_ready_once_it_follows() -> None:
+    with LocalCluster(size=1, replicas=1) as cluster:
+        cluster.crash("b")
+        index = cluster.client().request_update(b"missed")
+        cluster.crash("a")
+        replica = cluster.restart("b")
+        with served(replica) as url:
+            assert get(f"{url}/livez") == (200, "ok\n")
+            assert get(f"{url}/readyz") == (503, "the read replica does not follow the cluster: no leader responds\n")
+            cluster.restart("a")
+            wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
+            assert replica.status()["commitIndex"] >= index
+
+
 def test_liveness_fails_when_stalled_or_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source_module, "_STALL_TIMEOUT_S", 0.1)
     monkeypatch.setattr(PeerHealth, "timeout", 0.1)
