@@ -244,6 +244,23 @@ class TestFollowing:
         assert replica.running.status(cluster.now)["admission"] is None
         assert (status(replica)["lagEntries"], status(replica)["problem"]) == (0, None)
 
+    @pytest.mark.parametrize("is_compacted", [False, True], ids=["entries", "snapshot"])
+    def test_restart_downloads_only_what_is_missing(self, is_compacted: bool) -> None:
+        cluster, leader, replica = following()
+        for _ in range(20):
+            index = cluster.commit(bytes(1000))
+        cluster.run(0.1)
+        cluster.crash(replica.id)
+        if is_compacted:
+            call(cluster, leader, lambda: leader.compact(index - 1))
+        cluster.commit(b"missed")
+        cluster.start(replica.id)
+        await_data(cluster, replica, b"missed", 3.0)
+        assert replica.data == leader.data
+        # It reads its last entry again, to compare the logs.
+        assert replica.running._catch_up.copied_size < 2000
+        assert replica.log.snapshot.index == 0
+
     def test_poll_of_a_wiped_leader_is_no_invitation(self) -> None:
         cluster, leader, replica = following()
         cluster.crash(leader.id)

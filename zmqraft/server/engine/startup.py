@@ -48,6 +48,10 @@ def open_raft(
         # term, so it is void.
         current_term = log.last_term
         voted_for = None
+    commit_index = max(last_applied, log.snapshot.index)
+    if settings.is_spare and not record.is_admitted:
+        # A read replica has copied only committed entries. It would otherwise download them again at each start.
+        commit_index = log.last_index
     return Raft(
         settings.id,
         configurations=recover_configurations(settings, log, persistence),
@@ -59,7 +63,7 @@ def open_raft(
         ),
         current_term=current_term or sole_founder_term(settings.id, record),
         voted_for=voted_for,
-        commit_index=max(last_applied, log.snapshot.index),
+        commit_index=commit_index,
         now=now,
         random=random,
         timing=Timing(
