@@ -18,7 +18,7 @@ from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.server.engine.clients import backpressure, feeds
 from zmqraft.server.engine.peers.catch_up import DIVERGED
-from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.engine.peers.polling import AdmissionRecord, Poller
 
 #: More than a write and its push take, but less than the interval between rounds, in seconds.
 AT_ONCE = 0.01
@@ -504,6 +504,18 @@ class TestMembership:
         cluster.change("1234")
         cluster.start(replica.id)
         cluster.run_until(lambda: replica.role == "follower", 5.0)
+
+    def test_replica_that_is_removed_before_its_admission_stops_seeking_it(self) -> None:
+        cluster, leader, replica = following()
+        # This is the request that a leader sends to each new member.
+        values = (constants.CAPABILITIES, SECRET, leader.id, b"", url_of(leader.id))
+        cluster.request(replica.id, b"call", Protocols.CAPABILITIES.encode_request(*values))
+        cluster.change_reply = lambda _, frames: [b"lost"] if Poller.is_response(frames[0]) else frames
+        cluster.run(0.0)
+        assert replica.running.status(cluster.now)["admission"] is not None
+        cluster.run(2.0)
+        assert not replica.running.raft.is_admitted
+        assert replica.running.status(cluster.now)["admission"] is None
 
     def test_wiped_member_is_no_replica(self) -> None:
         cluster, _, replica = following()
