@@ -42,7 +42,7 @@ def findings(cluster: Cluster) -> list[Finding]:
     [
         (replica(), []),
         (PeerResponse("tcp://d:1", "tcp://d:1", error="no response"), []),
-        (response("stranger", clusterId="theirs"), []),
+        (response("other", clusterId="theirs"), []),
         (replica(problem="no leader responds"), ["replica not following"]),
         (replica(clusterId="theirs"), ["replica of another cluster"]),
         (replica(lag=1), ["behind"]),
