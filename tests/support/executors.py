@@ -17,6 +17,7 @@ from zmqraft.replicated.store.catalog import Objects
 from zmqraft.replicated.store.objects import BoundCommand
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.view import View
+from zmqraft.server.host.interface import Shortage
 
 START_US = 1_800_000_000_000_000
 NO_DATA = Store({})
@@ -48,8 +49,8 @@ class Leader(InlineLeader):
         self.view.adopt(catalog)
         self.run()
 
-    def shortage(self) -> str | None:
-        return self.disk_shortage
+    def shortage(self) -> Shortage | None:
+        return None if self.disk_shortage is None else Shortage(self.disk_shortage, allows_deletes=True)
 
     def run(self) -> None:
         for member_id in {*self.executor.members} - {self.services.peer_id, *self.down}:

@@ -28,6 +28,7 @@ from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView, View
+from zmqraft.server.host.interface import Shortage
 
 #: Longer than the executor's pause after a refusal, and than the interval at which it checks for free space.
 _POLL_SECONDS = 0.3
@@ -46,8 +47,8 @@ class InlineMember(InlineLeader):
         self.clock = LeaderClock(store, self.now(), is_frozen=True)
         self._start_executor(1)
 
-    def shortage(self) -> str | None:
-        return "1 KiB is free" if self._is_disk_full() else None
+    def shortage(self) -> Shortage | None:
+        return Shortage("1 KiB is free", allows_deletes=True) if self._is_disk_full() else None
 
     def now(self) -> float:
         return self.monotonic

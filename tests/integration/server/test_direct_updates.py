@@ -223,7 +223,7 @@ def fill_disk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(OS_FILE_SYSTEM), "free_space", lambda *_: (0, 2**40))
     engine = leader.peer._host.engine
     engine._disk._grace_period_end = 0  # A new leader would first wait for the reports of its followers.
-    wait_for(lambda: engine.clients.rejection_reason, "the shortage")
+    wait_for(lambda: engine.clients.shortage, "the shortage")
 
 
 @pytest.mark.usefixtures("no_timeout")

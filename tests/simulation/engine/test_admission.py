@@ -310,7 +310,7 @@ class TestJoining:
         cluster, peers = running()
         monkeypatch.setattr(MemoryLog, "shortage", lambda *_: "0 KiB are free")
         monkeypatch.setattr(MemoryLog, "spare_size", lambda _: 0)
-        cluster.run_until(lambda: any(peer.running.append_refusal for peer in peers))
+        cluster.run_until(lambda: any(peer.running.clients.shortage for peer in peers))
         wiped = next(peer for peer in peers if peer.role == "follower")
         restart(wiped, wiped=True)
         cluster.run_until(lambda: wiped.role == "follower")

@@ -112,13 +112,14 @@ def test_limits_uncommitted_entries_without_splitting_an_append() -> None:
 
 def test_refuses_to_append_while_the_disk_is_nearly_full() -> None:
     cluster, (leader,) = exclusive(1)
-    assert leader.running.append_refusal is None
+    assert leader.running.clients.shortage is None
     leader.log.shortage = lambda _: "1 KiB is free"  # type: ignore[method-assign]
     leader.log.spare_size = lambda: 0  # type: ignore[method-assign]
-    cluster.run_until(lambda: "1 KiB is free" in (leader.running.append_refusal or ""))
+    cluster.run_until(lambda: leader.running.clients.shortage)
+    assert "1 KiB is free" in str(leader.running.clients.shortage)
     assert in_peer(leader, lambda: machine(leader).append(b"a")) is None
     leader.log.shortage = lambda _: None  # type: ignore[method-assign]
-    cluster.run_until(lambda: leader.running.append_refusal is None)
+    cluster.run_until(lambda: leader.running.clients.shortage is None)
     assert in_peer(leader, lambda: machine(leader).append(b"b")) is not None
     cluster.run(0.1)
     assert machine(leader).data == [b"b"]

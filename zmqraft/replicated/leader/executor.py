@@ -74,6 +74,7 @@ from zmqraft.replicated.store.schema import (
     SCHEMAS,
 )
 from zmqraft.replicated.store.transaction import Transaction
+from zmqraft.server.host.interface import Shortage
 
 logger = get_logger(__name__)
 
@@ -157,8 +158,8 @@ class ExecutorHost(NamedTuple):
     propose: Callable[[Proposal], None]
     #: Moves the new requests into the given inbox, and returns whether the inbox has any requests.
     refill: Callable[[deque[PendingRequest]], bool]
-    #: Returns why the cluster is low on disk space, or None.
-    shortage: Callable[[], str | None]
+    #: Returns the lack of disk space for which writes must be refused, or None.
+    shortage: Callable[[], Shortage | None]
     #: Returns the bytes that the leader's own disk can still take if it is low on space, or else infinity.
     spare_size: Callable[[], float]
 
@@ -539,7 +540,7 @@ class Executor:
         if caller.role < KeyRole.ADMIN:
             return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to reset the cluster time"))
         if (shortage := self._host.shortage()) is not None:
-            return refusal(DiskFullError(f"the cluster time was not reset: {shortage}"))
+            return refusal(DiskFullError(f"the cluster time was not reset: {shortage.reason}"))
         now = services.now()
         self._round.read_clock(now)
         try:

@@ -18,6 +18,7 @@ from zmqraft.replicated.messages import SKIPPED, Commands, Invocation, OpenSessi
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
+from zmqraft.server.host.interface import Shortage
 
 _TERM: Final = 1
 _ENTRY_SIZE_MAX: Final = 1024 * 1024
@@ -57,8 +58,8 @@ class InlineLeader:
         self.executor = Executor(self.services, term, self.store, self.clock, host, members=(self.services.peer_id,))
         self._steps = self.executor.steps()
 
-    def shortage(self) -> str | None:
-        """Return why the disk is low on space. This is always None, because there is no disk."""
+    def shortage(self) -> Shortage | None:
+        """Return None, because there is no disk that could be low on space."""
         return None
 
     def spare_size(self) -> float:

@@ -35,6 +35,7 @@ from zmqraft.replicated.store.schema import (
     read_schema,
     write_schema,
 )
+from zmqraft.server.host.interface import Shortage
 
 logger = get_logger(__name__)
 
@@ -59,7 +60,7 @@ class Migrator:
         services: Services,
         clock: LeaderClock,
         current_round: Round,
-        shortage: Callable[[], str | None],
+        shortage: Callable[[], Shortage | None],
         spare_size: Callable[[], float],
     ) -> None:
         #: The unfinished migrations, by object.

@@ -29,6 +29,7 @@ from zmqraft.replicated.store.schema import (
     Definition,
 )
 from zmqraft.replicated.store.transaction import Context, Transaction
+from zmqraft.server.host.interface import Shortage
 
 #: The caller of timers and migrations.
 CLUSTER: Final = Caller(key="", name="", role=KeyRole.PEER)
@@ -71,7 +72,7 @@ class Round:
         term: int,
         store: Store,
         clock: LeaderClock,
-        shortage: Callable[[], str | None],
+        shortage: Callable[[], Shortage | None],
         members: Sequence[str],
     ) -> None:
         #: The ids of the members. Another thread may assign this attribute.
@@ -156,7 +157,7 @@ class Round:
         shortage = self._shortage() if growth >= 0 else None
         if shortage is not None:
             return DiskFullError(
-                f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
+                f"{name} changed nothing, because only commands that delete data are accepted: {shortage.reason}"
             )
         if growth > 0 and self.state_size >= quota * usage_max:
             error = QuotaExceededError(

@@ -30,6 +30,7 @@ from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.replicated.store.transaction import Transaction
+from zmqraft.server.host.interface import Shortage
 
 logger = get_logger(__name__)
 
@@ -66,7 +67,7 @@ class TimerRunner:
     """Adds the expiry of leases and the transactions of timers to the executor's rounds."""
 
     def __init__(
-        self, services: Services, current_round: Round, migrator: Migrator, shortage: Callable[[], str | None]
+        self, services: Services, current_round: Round, migrator: Migrator, shortage: Callable[[], Shortage | None]
     ) -> None:
         self._services = services
         self._round = current_round

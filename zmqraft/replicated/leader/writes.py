@@ -34,6 +34,7 @@ from zmqraft.replicated.messages import (
 )
 from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.records import Store
+from zmqraft.server.host.interface import Shortage
 
 #: Seconds before a new executor starts after the log has refused a proposal.
 _RESTART_DELAY: Final = 0.02
@@ -127,19 +128,20 @@ class Writes:
         for request, response in responses:
             request.reply(response.encode())
 
-    def on_refusal(self, disk_error: str | None) -> None:
+    def on_refusal(self, shortage: Shortage | None) -> None:
         """Handle a proposal that the log has refused, as during a leadership transfer or on a full disk.
 
         All later proposals were computed from the state after the refused one. So they are discarded too, and a new
-        executor runs their calls again. If the cause is a ``disk_error``, the calls are refused instead.
+        executor runs their calls again. If the ``shortage`` does not even allow deletes, the calls are refused instead.
         """
         self._stop_executor()
         self._restart_at = self._leadership.services.now() + _RESTART_DELAY
         self.collect_appended()
         with self._lock:
             self._proposed.clear()
-        if disk_error is not None:
-            response = Response(Status.REFUSED, refusal(DiskFullError(f"the leader refused the call: {disk_error}")))
+        if shortage is not None and not shortage.allows_deletes:
+            error = DiskFullError(f"the leader refused the call: {shortage.reason}")
+            response = Response(Status.REFUSED, refusal(error))
             for request in self._leadership.requests_at(self.queue.withdraw(keeps_accepted=True)):
                 request.reply(response.encode())
 
