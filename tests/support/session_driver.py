@@ -70,7 +70,7 @@ class Driver:
         self.probe_count = 0
         #: The URLs that were polled for a new leader.
         self.polled: list[str] = []
-        self._link = session.link
+        self._link = session.link.number
 
     @classmethod
     def following(cls, *, peers: list[tuple[str | None, str]] | None = None, **options: Any) -> Driver:
@@ -97,12 +97,12 @@ class Driver:
         """Send all pending messages over the current connection. Return all messages that were not read yet."""
         self._follow_link()
         while (frames := self.session.next_frames()) is not None:
-            assert self.session.url is not None, "a message without a connection"
+            assert self.session.link.url is not None, "a message without a connection"
             message_id, message_type, secret, *arguments = frames
             assert secret == SECRET
-            message = Sent(self.session.url, message_id, message_type, tuple(arguments))
+            message = Sent(self.session.link.url, message_id, message_type, tuple(arguments))
             self.session.mark_sent()
-            probe = self.session._probe
+            probe = self.session.link.probe
             if self.auto_reply_probes and self.session.ready and probe is not None and probe.id == message_id:
                 self.probe_count += 1
                 self.cluster_info(message, "1", is_leader=True)
@@ -113,9 +113,9 @@ class Driver:
         return self.unread
 
     def _follow_link(self) -> None:
-        if self._link != self.session.link:
-            self._link = self.session.link
-            self.links.append(self.session.url)
+        if self._link != self.session.link.number:
+            self._link = self.session.link.number
+            self.links.append(self.session.link.url)
 
     def read(self) -> list[Sent]:
         """Return the messages that the session has sent since the last call."""
@@ -141,7 +141,7 @@ class Driver:
 
     def lose_leader(self) -> None:
         """Let the leader time out, and discard the messages that were sent to it."""
-        lost = self.session.url
+        lost = self.session.link.url
         self.advance(TIMEOUT_S)
         self.unread = [message for message in self.unread if message.url != lost]
 

@@ -435,7 +435,7 @@ def test_close_that_gives_up_lists_only_ids_that_may_be_in_use(clients: Clients,
         await until(lambda: scripted["1"].count(b"="))
         for peer in scripted.peers.values():
             peer.stop()
-        await until(lambda: producer._requester.session.url is None)
+        await until(lambda: producer._requester.session.link.url is None)
         await producer.send(b"1")
         await producer.send(b"2", request_id=own_id)
         with pytest.raises(ProducerError) as raised:

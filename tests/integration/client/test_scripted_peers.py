@@ -153,7 +153,7 @@ class TestFailover:
                 update = await subscriber.submit_update(b"data")
                 with pytest.raises(RequestTimeoutError):
                     await subscriber.get(SHORT_S)
-                await until(lambda: subscriber._session.link > 3)
+                await until(lambda: subscriber._session.link.number > 3)
                 peers["1"].start()
                 assert await update == 1
                 assert await subscriber.get(LONG_S) == peers.log[0]

@@ -58,7 +58,7 @@ class TestLeaderDiscovery:
     def test_idle_session_does_nothing(self, driver: Driver) -> None:
         driver.advance(10)
         assert driver.session.next_time() is None
-        assert driver.session.url is None
+        assert driver.session.link.url is None
         assert driver.read() == []
 
     def test_first_seed_is_leader(self, driver: Driver) -> None:
@@ -92,7 +92,7 @@ class TestLeaderDiscovery:
             probe = driver.read_one(b"^")
             assert probe.url == URLS[peer_id]
             driver.cluster_info(probe, None)
-        assert driver.session.url is None
+        assert driver.session.link.url is None
         driver.advance(GRACE_S - TICK)
         assert driver.read() == []
         driver.advance(TICK)
@@ -105,7 +105,7 @@ class TestLeaderDiscovery:
             assert probe.url == URLS[peer_id]
             driver.cluster_info(probe, named)
         assert driver.read() == []
-        assert driver.session.url is None
+        assert driver.session.link.url is None
 
     def test_skips_unresponsive_peer_for_one_pass(self, driver: Driver) -> None:
         driver.update()
@@ -119,7 +119,7 @@ class TestLeaderDiscovery:
                 driver.advance(TIMEOUT_S)
             else:
                 driver.cluster_info(probe, None)
-            if driver.session.url is None:
+            if driver.session.link.url is None:
                 driver.advance(GRACE_S)
         pairs = [URLS["2"], URLS["3"]]
         assert probed[:4] == pairs + pairs
@@ -137,7 +137,7 @@ class TestLeaderDiscovery:
         assert isinstance(sink.result, RequestTimeoutError)
         driver.advance(2)
         assert driver.session.next_time() is None
-        assert driver.session.url is None
+        assert driver.session.link.url is None
 
     def test_ignores_unusable_urls(self) -> None:
         driver = Driver.following(peers=[(None, URLS["1"])])
@@ -222,7 +222,7 @@ class TestLeaderDiscovery:
                 else:
                     driver.cluster_info(probe, None, cluster_id="cluster-a")
             assert URLS["1"] in probed
-            while driver.session.url is None:
+            while driver.session.link.url is None:
                 driver.advance(GRACE_S)
             while not driver.session.ready:
                 probe = driver.read_one(b"^")
@@ -239,15 +239,15 @@ class TestLeaderDiscovery:
         driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="cluster-a")
         driver.read_one(b"=")
         driver.hint("2", cluster_id="cluster-b")
-        assert driver.session.url == URLS["1"]
+        assert driver.session.link.url == URLS["1"]
         driver.hint("2", cluster_id="cluster-a")
-        assert driver.session.url == URLS["2"]
+        assert driver.session.link.url == URLS["2"]
 
     def test_search_stops_with_last_request(self, driver: Driver) -> None:
         sink = driver.update(timeout=0.1)
         driver.advance(1)
         assert isinstance(sink.result, RequestTimeoutError)
-        assert driver.session.url is None
+        assert driver.session.link.url is None
         assert driver.session.next_time() is None
         driver.read()
         driver.update()
@@ -298,7 +298,7 @@ class TestUpdates:
         driver.lose_leader()
         probed = []
         for _ in range(3):
-            while driver.session.url is not None:
+            while driver.session.link.url is not None:
                 probe = driver.read_one(b"^")
                 probed.append(probe.url)
                 driver.cluster_info(probe, None)
@@ -897,7 +897,7 @@ class TestClosing:
         sinks = [driver.update(), driver.update()]
         driver.session.close()
         assert [type(sink.result) for sink in sinks] == [ClosedError] * 2
-        assert driver.session.url is None
+        assert driver.session.link.url is None
         assert driver.session.next_time() is None
         assert driver.session.next_frames() is None
         late = driver.update()

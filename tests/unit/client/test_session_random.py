@@ -92,8 +92,14 @@ class ClusterWithClient(SimulatedCluster):
         for each in driven:
             each.tick(self.now)
         while (frames := session.next_frames()) is not None:
-            link = session.link
-            self._send(session.url, f"client {link}", frames, session.receive, lambda link=link: session.link == link)
+            link = session.link.number
+            self._send(
+                session.link.url,
+                f"client {link}",
+                frames,
+                session.receive,
+                lambda link=link: session.link.number == link,
+            )
             session.mark_sent()
         others = session.poll_urls
         if others and (probe := session.take_poll()) is not None:

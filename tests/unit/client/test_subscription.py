@@ -219,7 +219,7 @@ class TestPublisher:
         assert not harness.driver.session.ready
         # The next publisher at this address may belong to another cluster.
         assert harness.subscription.url is None
-        leader = next(peer for peer, url in URLS.items() if url == harness.driver.session.url)
+        leader = next(peer for peer, url in URLS.items() if url == harness.driver.session.link.url)
         harness.find_leader(leader, PUB_URL)
         assert (harness.subscription.generation, harness.subscription.url) == (3, PUB_URL)
 
@@ -324,9 +324,9 @@ def serve(harness: Harness, peers: Leader | dict[str, Leader], seconds: float = 
     by_url = dict.fromkeys(URLS.values(), peers) if isinstance(peers, Leader) else {URLS[k]: peers[k] for k in peers}
     for _ in range(int(seconds / 0.05)):
         for message in harness.read():
-            if message.url in by_url and message.url == harness.driver.session.url:
+            if message.url in by_url and message.url == harness.driver.session.link.url:
                 peer = by_url[message.url]
-                if harness.links.setdefault(harness.driver.session.link, peer) is peer:
+                if harness.links.setdefault(harness.driver.session.link.number, peer) is peer:
                     peer.reply(harness.driver, message)
         harness.advance(0.05)
 
@@ -968,11 +968,11 @@ class TestLag:
     def test_stays_away_on_one_connection_while_link_is_too_slow(self, link: SlowLink) -> None:
         link.capacity = WRITE_COUNT - 1
         link.run(1)
-        connection = link.harness.driver.session.link
+        connection = link.harness.driver.session.link.number
         link.run(30)
         assert link.urls == [None, PUB_URL, None]
         assert link.events == []
-        assert link.harness.driver.session.link == connection
+        assert link.harness.driver.session.link.number == connection
 
     def test_stays_if_buffer_bridges_the_gap(self, link: SlowLink) -> None:
         link.capacity = 10 * WRITE_COUNT

@@ -92,9 +92,9 @@ class Driver(ABC):
         self._published_at = -math.inf
         self._context = options.context or ClientContext.instance()
         start_context(self._context)
-        # The values of ``session.link``, ``session.poll_urls`` and ``feed.generation`` for which the current
+        # The values of ``session.link.number``, ``session.poll_urls`` and ``feed.generation`` for which the current
         # connections were opened. When one of these values changes, the corresponding connections are replaced.
-        self._link = 0
+        self._link_number = 0
         self._poll_urls: tuple[str, ...] = ()
         self._generation = 0
         # The URLs and failures about which a warning has been logged.
@@ -186,7 +186,7 @@ class Driver(ABC):
         dealer = self.dealer
         if dealer is None or not dealer.connected:
             return None
-        is_current = session.ready and self._link == session.link
+        is_current = session.ready and self._link_number == session.link.number
         if not is_current or session.request_count:
             return None
         dealer.set_watcher(watcher)
@@ -276,7 +276,7 @@ class Driver(ABC):
         if messages:
             self._replied_at = now
         for frames in messages:
-            if self._link != session.link:
+            if self._link_number != session.link.number:
                 break  # the remaining messages come from an old connection
             session.receive(frames, now)
         return len(messages)
@@ -339,11 +339,11 @@ class Driver(ABC):
         """Replace connections whose target has changed in the session or the feed."""
         session = self._session
         feed = self._feed
-        if self._link != session.link:
-            self._link = session.link
+        if self._link_number != session.link.number:
+            self._link_number = session.link.number
             self.blocked = False
             self._abandon(self.dealer)
-            self.dealer = self._connect(session.url)
+            self.dealer = self._connect(session.link.url)
         if self._poll_urls != session.poll_urls:
             self._poll_urls = session.poll_urls
             self._abandon(*self.poll_connections)
@@ -424,18 +424,18 @@ class Driver(ABC):
         dealer.advance(now)
         if dealer.established > handshakes_before:
             session.on_connect(dealer.setup_s, now, is_reconnect=handshakes_before > 0)
-            # A reconnect increments ``session.link``, but this connection must not be replaced because of that.
-            self._link = session.link
+            # A reconnect gives the session a new link, but this connection must not be replaced because of that.
+            self._link_number = session.link.number
         if dealer.failure is not None:
             # Handle the replies that arrived before the failure. They may already lead the session to another peer.
             self.receive_replies(now)
-            if self._link == session.link:
+            if self._link_number == session.link.number:
                 session.on_connection_failure(now, is_refused=dealer.failure is Failure.REFUSED)
 
     def _check_progress(self, now: float) -> None:
         """Keep timeouts from firing while a handshake or a large message is still being transferred."""
         self._next_progress_check_at = now + _PROGRESS_INTERVAL_S
-        if self.dealer is not None and self._link == self._session.link:
+        if self.dealer is not None and self._link_number == self._session.link.number:
             self._session.on_progress(self.dealer.progress_at(self._replied_at, now))
         if self.subscriber is not None and self._feed is not None:
             self._feed.on_progress(self.subscriber.progress_at(self._published_at, now))
@@ -443,10 +443,10 @@ class Driver(ABC):
     def _diagnose(self) -> str | None:
         """Return why the session's connection gets no response, if known. Log a permanent-looking problem once."""
         dealer = self.dealer
-        if dealer is None or self._link != self._session.link:
+        if dealer is None or self._link_number != self._session.link.number:
             return None
         failure = dealer.diagnose()
-        if failure is Failure.NO_RESPONSE and self._session.has_response:
+        if failure is Failure.NO_RESPONSE and self._session.link.has_response:
             return None
         has_never_had_reply = self._replied_at == -math.inf
         may_be_ignored = has_never_had_reply and failure is Failure.NO_RESPONSE

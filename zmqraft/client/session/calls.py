@@ -49,7 +49,7 @@ class ApplyRequest(UpdateRequest):
         self.data = data
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        if session.is_zmqraft:
+        if session.link.is_zmqraft:
             self.frames = [self.id, APPLY, session.secret, *pack_updates([(self.id, self.data)])]
         elif self.sent_at:
             # The leader runs zmq-raft, but the update was already sent to an earlier leader, which may have appended
@@ -117,9 +117,9 @@ class QueryRequest(Request):
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         self._first_sent_at = min(self._first_sent_at, now)
-        if not session.is_zmqraft:
+        if not session.link.is_zmqraft:
             session.fail(self, _unsupported("query"))
-        return session.is_zmqraft
+        return session.link.is_zmqraft
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         if not frames:

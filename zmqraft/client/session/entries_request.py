@@ -82,7 +82,7 @@ class EntriesRequest(Request):
         "_buffered",
         "_buffered_size",
         "_held",
-        "_link",
+        "_link_number",
         "_secret",
         "_snapshots",
         "_streaming",
@@ -103,8 +103,8 @@ class EntriesRequest(Request):
         self._held = b""
         #: Whether a stream is open under the current message id.
         self._streaming = False
-        #: The session's connection number (`ClientSession.link`) and URL when the stream was last opened.
-        self._link = 0
+        #: The number and URL of the `Link` on which the stream was last opened.
+        self._link_number = 0
         self._url: str | None = None
         #: When the stream was last opened, received a reply or sent an acknowledgement.
         self._active_at = -math.inf
@@ -114,15 +114,15 @@ class EntriesRequest(Request):
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         # A stream that is still open on this connection must be stopped before it is opened again.
-        if session.link == self._link:
+        if session.link.number == self._link_number:
             self._stop(session)
         self._streaming = False
         if self._buffered:
             return False  # `consumed` restarts the stream once the buffer has drained.
-        self.flow.restart(same_peer=session.url == self._url)
+        self.flow.restart(same_peer=session.link.url == self._url)
         self._streaming = True
-        self._link = session.link
-        self._url = session.url
+        self._link_number = session.link.number
+        self._url = session.link.url
         self._active_at = now
         session.change_id(self, self._encode(self.flow.position, session))
         return True
@@ -237,7 +237,7 @@ class EntriesRequest(Request):
             session.send([self.id, *self._encode(stop_position, session)])
 
     def _encode(self, position: Position, session: RequestContext) -> list[bytes]:
-        return encode_position(self._secret, position, is_zmqraft=session.is_zmqraft)
+        return encode_position(self._secret, position, is_zmqraft=session.link.is_zmqraft)
 
 
 def item_size(item: EntriesItem) -> int:
@@ -312,7 +312,7 @@ class ClusterEntriesRequest(LinearizableEntriesRequest):
     __slots__ = ()
 
     def _needs_read_index(self, session: RequestContext) -> bool:
-        return session.is_zmqraft and super()._needs_read_index(session)
+        return session.link.is_zmqraft and super()._needs_read_index(session)
 
 
 def missing_entry_error(index: int, term: int | None, reason: str) -> HistoryLostError:
@@ -332,7 +332,7 @@ def _prepare_read(request: Request, session: RequestContext, now: float) -> bool
     Every peer replies to RequestConfig, and replies arrive in order. If the configuration arrives first, the peer has
     ignored Capabilities, and the request fails. The request never falls back to a read that could be stale.
     """
-    if session.is_zmqraft or session.read_index_link == session.link:
+    if session.link.is_zmqraft or session.link.has_read_index:
         session.change_id(request, Protocols.READ_INDEX.encode_request(READ_INDEX, session.secret))
         return True
     session.change_id(request, Protocols.CAPABILITIES.encode_request(CAPABILITIES, session.secret))
@@ -359,7 +359,7 @@ def _receive_read_index(request: Request, frames: Sequence[bytes], session: Requ
     else:
         _, supports_read_index, _ = Protocols.CAPABILITIES.decode_response(frames)
         if supports_read_index:
-            session.read_index_link = session.link
+            session.link.has_read_index = True
             session.resend(request, now)
             return None
     error = "linearizable reads are not available: the leader runs zmq-raft or an earlier version of zmqraft"

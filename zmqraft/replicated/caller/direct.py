@@ -87,9 +87,9 @@ class DirectPath(ABC):
         # An open path has either a connection, or a function that submits requests to the leader in this process.
         self._connection: ZmqSocketBase | None = None
         self._submit: Callable[[Commands | Queries, Callable[[bytes], None]], None] | None = None
-        # The session's connection generation and `Routing` when the path was opened. If either has changed, there may
-        # be another leader.
-        self._link = 0
+        # The session's `Link.number` and `Routing` when the path was opened. If either has changed, there may be
+        # another leader.
+        self._link_number = 0
         self._routing: Routing | None = None
         self._message_number = 0
         self._message_id = b""
@@ -153,7 +153,7 @@ class DirectPath(ABC):
         """Return whether the path is still open, and the session has seen no sign of another leader."""
         # Checking `is_open` is not enough: a delayed `_release` can free the resources after the path was opened again.
         is_ready = self.is_open and (self._connection is not None or self._submit is not None)
-        return is_ready and self._session.link == self._link and self._session.routing is self._routing
+        return is_ready and self._session.link.number == self._link_number and self._session.routing is self._routing
 
     def _claim(self, holder: object) -> bool:
         """Try to take the claim without waiting, and return whether ``holder`` has it now."""
@@ -196,7 +196,7 @@ class DirectPath(ABC):
         if self._submit is None:
             self._connection = self._driver.take_dealer(self)
         if self._submit is not None or self._connection is not None:
-            self._link = session.link
+            self._link_number = session.link.number
             self.is_open = True
             session.on_close[self.close] = None  # The dict serves as an ordered set of callbacks.
             if self._idle_timer is None or self._idle_timer.done():
