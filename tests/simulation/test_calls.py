@@ -328,10 +328,10 @@ def test_client_of_founding_peer_learns_cluster_id() -> None:
     cluster = SimulatedCluster(3)
     cluster.start()
     sessions = [peer.host.local_updates.client(IoThread).session for peer in cluster.alive]
-    assert {session.cluster_id for session in sessions} == {None}
+    assert {session.connector.cluster_id for session in sessions} == {None}
     cluster.run_until(lambda: all(peer.running.cluster_id for peer in cluster.alive))
     cluster.run(0.01)
-    assert {session.cluster_id for session in sessions} == {cluster.alive[0].running.cluster_id}
+    assert {session.connector.cluster_id for session in sessions} == {cluster.alive[0].running.cluster_id}
 
 
 def stale_query(peer: SimulatedPeer) -> Future[bytes | None]:

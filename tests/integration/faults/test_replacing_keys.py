@@ -56,7 +56,7 @@ class Load(threading.Thread):
 
     def wait_until_known(self, url: str) -> None:
         """Wait until the client has learned the new key of a peer."""
-        wait_for(lambda: url in self._client._session._peers.urls, f"{url} in the client")
+        wait_for(lambda: url in self._client._session.connector.peers.urls, f"{url} in the client")
 
     def wait_for_more(self) -> None:
         """Wait until updates that are submitted from now on succeed."""

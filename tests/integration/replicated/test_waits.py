@@ -12,7 +12,7 @@ from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue
 from zmqraft.asyncio import Client
-from zmqraft.client.session import session
+from zmqraft.client.session import connector
 from zmqraft.errors import LockTimeoutError, RequestTimeoutError
 
 
@@ -29,7 +29,7 @@ def problem_of(changes: Iterator[object]) -> str | None:
 def test_outage_is_reported(
     single: EmbeddedCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, reader: str
 ) -> None:
-    monkeypatch.setattr(session, "_OUTAGE_S", 0.1)
+    monkeypatch.setattr(connector, "_OUTAGE_S", 0.1)
     peer, _ = single.start(KeyValue)
     changes: Iterator[object]
     if reader == "client watch":
@@ -67,7 +67,7 @@ def test_idle_waits_are_no_outage(
     single: EmbeddedCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer, _ = single.start(KeyValue)
-    monkeypatch.setattr(session, "_OUTAGE_S", 1.0)
+    monkeypatch.setattr(connector, "_OUTAGE_S", 1.0)
     client = single.client()
     single.observer(KeyValue())
     assert problem_of(KeyValue.watch(client, timeout=1.5)) is None

@@ -80,7 +80,7 @@ def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         client.request_update(None, b"alone")
         cluster.join("2", "3")
         change(cluster, cluster.client(), "123")
-        wait_for(lambda: len(client._session._peers.urls) == 3, "the new members")
+        wait_for(lambda: len(client._session.connector.peers.urls) == 3, "the new members")
         cluster.kill("1")
         client.request_update(None, b"together")
 

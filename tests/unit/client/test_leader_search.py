@@ -100,4 +100,4 @@ def test_unused_producer_follows_the_members_of_any_cluster() -> None:
     assert driver.polled == [], "a spare could lead it to another cluster"
     update = driver.update()
     answer_at(driver, "1", 2, PEERS[:1], cluster_id="restored")
-    assert (update.pending, driver.session.cluster_id) == (True, "restored")
+    assert (update.pending, driver.session.connector.cluster_id) == (True, "restored")

@@ -36,7 +36,7 @@ def test_each_outage_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
         driver.advance(60)
         answer_probes(driver, 3, is_leader=True)
         assert reports(caplog) == [report, "the cluster is available again"]
-        assert driver.session.search_problem is None
+        assert driver.session.connector.search_problem is None
 
 
 def test_idle_or_paused_client_reports_nothing(caplog: pytest.LogCaptureFixture) -> None:

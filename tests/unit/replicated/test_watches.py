@@ -58,7 +58,8 @@ class WatchedLog:
         self._entry_size_max = entry_size_max
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None, search_problem=None, submit=self._submit)))
+        connector = SimpleNamespace(search_problem=None)
+        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None, connector=connector, submit=self._submit)))
         self._channel.driver = cast(
             Any,
             SimpleNamespace(

@@ -100,7 +100,7 @@ class Driver(ABC):
         # The URLs and failures about which a warning has been logged.
         self._reported: set[tuple[str, Failure]] = set()
         self._has_reported_limit = False
-        session.diagnose = self._diagnose
+        session.connector.diagnose = self._diagnose
         if options.socket_options:
             # Try the options on a throwaway socket, so that invalid options raise in the client's constructor.
             with self._context.socket(zmq.DEALER) as test_socket:
@@ -115,7 +115,7 @@ class Driver(ABC):
     @property
     def problem(self) -> str | None:
         """Why the session finds no leader, or None if it has one or does not know yet. Thread-safe."""
-        return self._session.search_problem
+        return self._session.connector.search_problem
 
     def boot_time(self) -> float:
         """Return a monotonic time in seconds that also advances while the machine is suspended."""

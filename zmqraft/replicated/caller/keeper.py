@@ -177,10 +177,10 @@ class LeaseKeeper:
         if not has_outcome:
             if self._is_queued:
                 message = f"{self._subject} is still held by someone else after {self.terms.timeout:g} s"
-                if outage := self._session.search_problem:
+                if outage := self._session.connector.search_problem:
                     message += f", and cannot be handed over while the cluster is unavailable ({outage})"
                 raise LockTimeoutError(message)
-            problem = self._session.search_problem or getattr(self._last_failure, "problem", None)
+            problem = self._session.connector.search_problem or getattr(self._last_failure, "problem", None)
             if problem is None and self._session.is_waiting:
                 problem = REPLICA_LAG
             cause = problem or self._last_failure or "no response from a leader"

@@ -417,7 +417,7 @@ def test_timeout_in_the_queue_names_an_outage(cluster: LeaseCluster) -> None:
     waiter = cluster.lock(1)
     cluster.run(0.5)
     cluster.has_leader = False
-    waiter.session.search_problem = "the cluster has no leader"
+    waiter.session.connector.search_problem = "the cluster has no leader"
     cluster.run_until(lambda: waiter.error)
     assert isinstance(waiter.error, LockTimeoutError)
     assert "the cluster has no leader" in str(waiter.error)

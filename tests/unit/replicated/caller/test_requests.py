@@ -524,13 +524,28 @@ def test_switches_cluster_only_with_majority(members: str, leader_id: str | None
     caller.advance(0)
     peers = [[peer_id, URLS[peer_id]] for peer_id in members]
     caller.reply(caller.read_one(b"^"), Protocols.REQUEST_CONFIGURATION, bool(leader_id), leader_id, peers, "new")
-    assert (caller.session.cluster_id, len(ended)) == (("new", 1) if is_replaced else ("old", 0))
+    assert (caller.session.connector.cluster_id, len(ended)) == (("new", 1) if is_replaced else ("old", 0))
     if is_replaced:
         # The backup may or may not include the call, so it must not run again.
         caller.respond(caller.batch(), Status.SESSION_EXPIRED)
         assert error_type(in_flight) is OutcomeUnknownError
     else:
         assert "another cluster" in str(caller.session.explain())
+
+
+def test_close_during_the_switch_of_clusters_finds_no_leader(caller: Caller) -> None:
+    caller.auto_reply_probes = False
+    caller.call("a")
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="old")
+    caller.batch()
+
+    caller.session.on_close[caller.session.close] = None
+    caller.session.on_connect(0, caller.now, is_reconnect=True)
+    caller.advance(0)
+    caller.cluster_info(caller.read_one(b"^"), "1", is_leader=True, cluster_id="new")
+    assert caller.session.closed
+    assert caller.session.counters.leaders == 1
 
 
 def test_drops_idle_sessions_of_replaced_cluster(caller: Caller) -> None:
@@ -566,7 +581,7 @@ def test_does_not_trust_peer_without_cluster_id(is_leader: bool) -> None:
     )
     assert not caller.session.ready
     caller.session.receive_poll_reply([b"\x01", *encode(True, "1", peers, "new")], caller.now)
-    assert caller.session.cluster_id == "old"
+    assert caller.session.connector.cluster_id == "old"
 
 
 @pytest.mark.parametrize("ending", ["cancel", "close"])
