@@ -56,7 +56,7 @@ def replay(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> list[i
     read = peer.log.read
 
     def counting_read(*arguments: Any) -> EntryBatch:
-        peer.host.run_applier()
+        peer.host.applier.run_next()
         batch = read(*arguments)
         counts[len(iterations)] += sum(entry.is_state for entry in batch)
         return batch

@@ -49,19 +49,19 @@ class Scenario:
 
     def hang(self, *peers: SimulatedPeer) -> None:
         for peer in peers:
-            peer.host.run_applier = lambda: False  # type: ignore[method-assign]
+            peer.host.applier.run_next = lambda: False  # type: ignore[method-assign]
 
     def resume(self, peer: SimulatedPeer) -> None:
-        del peer.host.run_applier
+        del peer.host.applier.run_next
         peer.call_at(peer.now(), peer._wake_applier)
 
     def slow_down(self, peer: SimulatedPeer, seconds: float) -> None:
         """Let a state machine apply one entry per interval."""
-        run_applier = peer.host.run_applier
+        run_next = peer.host.applier.run_next
         self.hang(peer)
 
         def step() -> None:
-            peer.run_step(run_applier, in_peer_thread=False)  # type: ignore[arg-type]
+            peer.run_step(run_next, in_peer_thread=False)  # type: ignore[arg-type]
             peer.call_at(peer.now() + seconds, step)
 
         peer.call_at(peer.now() + seconds, step)
