@@ -476,6 +476,14 @@ class TestEndOfLog:
         serve(harness, leader_type([1, 1, 1], cluster_id=None))
         assert (harness.is_complete, harness.indexes) == (True, indexes)
 
+    def test_broadcast_after_the_end_is_ignored(self, leader_type: type[Leader]) -> None:
+        harness = Harness(follow=False, buffer_size_max=1000)
+        serve(harness, leader_type([1, 1]))
+        assert harness.is_complete
+        for first in (10, 110):  # These overflow the buffer, which must not revive the feed as a lagging one.
+            harness.publish(first + 99, first)
+        assert harness.indexes == [1, 2]
+
     def test_oldest_in_fully_compacted_log(self, leader_type: type[Leader]) -> None:
         harness = Harness("oldest", follow=False)
         serve(harness, leader_type([1, 7], snapshot_index=2))
