@@ -54,7 +54,7 @@ def test_member_ignores_its_former_source() -> None:
     assert member.role == "follower"
     engine = member.running
     response = Protocols.REQUEST_ENTRIES.encode_response(ENTRIES_NOT_LEADER, "forged", 0, [])
-    engine.receive_reply(leader.id, [engine._catch_up._message_id, *response], cluster.now)
+    engine.receive_reply(leader.id, [engine._catch_up._attempt.stream_id, *response], cluster.now)
     assert engine.raft.leader_hint != "forged"
     assert not engine.dropped["malformed reply"]
 
