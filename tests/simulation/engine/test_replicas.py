@@ -55,6 +55,16 @@ def following(spare_ids: str = "4", **options: Any) -> tuple[VirtualCluster, Pee
     return cluster, cluster.leader(), replica
 
 
+def with_replaced_members() -> tuple[VirtualCluster, Peer]:
+    """Return a cluster and its stopped replica 4, which has missed that 5 and 6 have replaced all the members."""
+    cluster, _, replica = following("456")
+    cluster.crash(replica.id)
+    cluster.change("56")
+    cluster.run(0.5)
+    cluster.crash(*"123")
+    return cluster, replica
+
+
 def status(replica: Peer) -> Any:
     return replica.running.status(replica.now())["replica"]
 
@@ -371,11 +381,7 @@ class TestFollowing:
         assert replica.log.snapshot.context.peers == cluster.leader().running.raft.configuration.to_value()
 
     def test_replica_finds_the_cluster_through_other_spares(self) -> None:
-        cluster, _, replica = following("456")
-        cluster.crash(replica.id)
-        cluster.change("56")
-        cluster.run(0.5)
-        cluster.crash(*"123")
+        cluster, replica = with_replaced_members()
         cluster.commit(b"second")
         cluster.start(replica.id)
         await_data(cluster, replica, b"second", 8.0)
@@ -481,11 +487,7 @@ class TestMembership:
         assert sorted(replica.running.link_urls) == members
 
     def test_spare_that_knows_no_member_is_found_by_the_leader(self) -> None:
-        cluster, _, replica = following("456")
-        cluster.crash(replica.id)
-        cluster.change("56")
-        cluster.run(0.5)
-        cluster.crash(*"123")
+        cluster, replica = with_replaced_members()
         cluster.change("456")
         replica.wipe()
         cluster.settings["spares"] = (PeerAddress("4", url_of("4")),)
