@@ -345,36 +345,16 @@ cdef class RequestIndex:
         self.forget_first()
         return 1 + run.extra_count
 
-    def latest_seconds(self, last_index):
-        """Return the latest timestamp among the ids up to ``last_index``, or 0. Far-future ids are ignored."""
-        cdef int64_t last = clipped(last_index)
-        cdef uint64_t latest = 0
-        cdef uint64_t sequence, seconds, end
-        cdef RequestIndex tier = self
-        if self.tail == self.head:
-            return 0
-        # Timestamps after `end` are far in the future. Without expiry, no timestamp is.
-        end = self.recent_seconds().latest + (self.ttl if self.ttl else TAG_COUNT)
-        while tier is not None:
-            for sequence in range(tier.head, tier.first_above(last)):
-                seconds = seconds_of(tier.record(sequence).request_id)
-                if latest < seconds <= end:
-                    latest = seconds
-            tier = tier.ahead
-        return latest
-
-    def packed(self, last_index, after_seconds=-1, first_index=0):
-        """Serialize the ids from ``first_index`` to ``last_index`` whose timestamp is after ``after_seconds``.
+    def packed(self, last_index, first_index=0):
+        """Serialize the ids from ``first_index`` to ``last_index``.
 
         Returns:
             One record per run, in the format of `SnapshotContext.request_ids`.
         """
         cdef int64_t last = clipped(last_index)
-        cdef int64_t after = clipped(after_seconds)
         cdef int64_t first = clipped(first_index)
         cdef uint64_t low = self.first_above(first - 1)
         cdef uint64_t high = self.first_above(last)
-        cdef uint64_t count = 0
         cdef uint64_t sequence
         cdef int64_t index
         cdef IdRecord *record
@@ -386,15 +366,10 @@ cdef class RequestIndex:
         # The range may begin inside a run.
         if low > self.head and last_index_of(self.record(low - 1)) >= first:
             low -= 1
-        for sequence in range(low, high):
-            if <int64_t> seconds_of(self.record(sequence).request_id) > after:
-                count += 1
-        packed = PyBytes_FromStringAndSize(NULL, count * _RECORD_SIZE)
+        packed = PyBytes_FromStringAndSize(NULL, (high - low) * _RECORD_SIZE)
         out = <unsigned char *> PyBytes_AS_STRING(packed)
         for sequence in range(low, high):
             record = self.record(sequence)
-            if <int64_t> seconds_of(record.request_id) <= after:
-                continue
             index = max(index_of(record), first)
             memcpy(out, record.request_id, _ID_SIZE)
             out[_PREFIX_SIZE] += index - index_of(record)
@@ -405,7 +380,7 @@ cdef class RequestIndex:
         if self.ahead is None:
             return packed
         # The ids in `ahead` were moved there from the head, so they come first in the log.
-        return self.ahead.packed(last_index, after_seconds, first_index) + packed
+        return self.ahead.packed(last_index, first_index) + packed
 
     cdef uint64_t first_above(self, int64_t index) noexcept:
         """Return the sequence number of the first record whose first entry is above ``index``."""

@@ -45,7 +45,7 @@ REQUESTS: dict[str, messages.Operation] = {
     "Queries": messages.Queries(_CALLS[:1], 2.5),
     "refresh": messages.REFRESH,
     "Announce": messages.Announce("b", START_SECONDS * 10**6, _MANIFEST, 9, 99),
-    "ReadState": messages.ReadState(300, ("a.rows", b"key")),
+    "ReadState": messages.ReadState(300, ("a.rows", b"key"), 1 << 20),
     "ReadEntries": messages.ReadEntries(300, 2),
     "ReadTable": messages.ReadTable("a.rows", b"start", b"stop", encode_code(CLI_VERSION, Codec(()))),
     "WatchTable": messages.WatchTable("a.rows", b"start", b"stop", 9, POSITION, True, False, b""),
@@ -250,7 +250,7 @@ def log_responses() -> Samples:
     cluster.run_until(lambda: out_of_turn in cluster.client_replies)
     yield "RequestUpdate out of turn", [*map(bytes, cluster.client_replies[out_of_turn][0])]
     yield "Query of a follower", ask("2", Protocols.QUERY, *results.pack_queries([b"q"]))
-    yield "Capabilities", ask("1", Protocols.CAPABILITIES)[:2]
+    yield "Capabilities", ask("1", Protocols.CAPABILITIES)
     yield "ReadIndex", ask("1", Protocols.READ_INDEX)
     yield "ReadIndex of a follower", ask("2", Protocols.READ_INDEX)
     yield "RequestConfig of a peer", ask("1", Protocols.REQUEST_CONFIGURATION, True)
@@ -263,9 +263,9 @@ def log_responses() -> Samples:
     yield "CopyEntries", ask("1", Protocols.COPY_ENTRIES, 2, 3)
     yield "Follow", ask("1", Protocols.FOLLOW, 3, cluster.peers["1"].running.raft.current_term)
     cluster.peers["1"].compact(2)
-    yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS)
+    yield "SnapshotRequests", ask("1", Protocols.SNAPSHOT_REQUESTS, 1)
     yield "FindTime", ask("1", Protocols.FIND_TIME, 1_900_000_000)
-    yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0)
+    yield "CopySnapshot", ask("1", Protocols.COPY_SNAPSHOT, 0, 0)
     yield "stream probe", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True)
     yield "snapshot chunk", ask("1", Protocols.REQUEST_PACKED_ENTRIES, 0, None, 5, True, reply=1)
     yield "snapshot chunk for zmq-raft", ask("1", Protocols.REQUEST_ENTRIES, 0, None, 5)

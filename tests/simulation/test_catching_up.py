@@ -17,7 +17,6 @@ from simulator.runner import Process
 from zmqraft import KeyValue
 from zmqraft.config.settings import ObjectLimits
 from zmqraft.protocol.part_size import PART_SIZE_MAX, granted_part_size, next_part_size
-from zmqraft.replicated.messages import ReadState, encode_request
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -221,9 +220,3 @@ def test_long_queue_does_not_count_as_distance() -> None:
 
 def test_sender_limits_the_requested_size() -> None:
     assert granted_part_size(2**32, size_min=1) == PART_SIZE_MAX
-
-
-def test_requested_size_keeps_the_header_that_older_leaders_accept() -> None:
-    _, (header, body) = encode_request(ReadState(1, None, size=256))
-    assert header.endswith(b"\x93\xa9ReadState\x01\xc0")
-    assert body == b"\0\0\1\0"

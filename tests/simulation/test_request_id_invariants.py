@@ -18,7 +18,15 @@ SMALL_PAGES = Workload(thresholds={("server.engine.clients.requests", "_SENT_IDS
 @pytest.mark.parametrize(
     ("violation", "defect"),
     [
-        ("young id", changed(ClientRequests, "_snapshot_requests", "first_index is None", "True")),
+        (
+            "young id",
+            changed(
+                ClientRequests,
+                "_snapshot_requests",
+                "log.requests_expired_until, page",
+                "log.request_index.newest_seconds or 0, b''",
+            ),
+        ),
         ("forgotten id", changed(RequestIdPages, "add", "if is_complete else None", "")),
     ],
     ids=["a cutoff replaces the ids", "only the first page is fetched"],

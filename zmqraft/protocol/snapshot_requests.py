@@ -51,6 +51,8 @@ class RequestIdPages:
         """Add the response to a request for `next_index`, or raise RemoteProtocolError if it is malformed."""
         if len(page) % RECORD_SIZE:
             raise RemoteProtocolError(f"packed request ids must have {RECORD_SIZE} bytes each, not {len(page)} in all")
+        if page and (start := _indexes_of(page[:RECORD_SIZE]).start) < self.next_index:
+            raise RemoteProtocolError(f"expected request ids from index {self.next_index} on, not from {start}")
         self.expired_until = max(self.expired_until, expired_until)
         if snapshot_index >= self._newest_index:
             self._newest_index = snapshot_index
@@ -58,13 +60,9 @@ class RequestIdPages:
         if not page:
             self.snapshot_index = snapshot_index
             return
-        # An older version ignores the first index, and responds with everything that it will send.
-        is_unpaged = _indexes_of(page[:RECORD_SIZE]).start < self.next_index
-        if is_unpaged:
-            self._pages.clear()
         self._pages.append(page)
         self.next_index = _indexes_of(page[-RECORD_SIZE:]).stop
-        is_complete = is_unpaged or self.next_index > snapshot_index
+        is_complete = self.next_index > snapshot_index
         self.snapshot_index = snapshot_index if is_complete else None
 
     def packed(self) -> bytes:

@@ -43,8 +43,6 @@ RESET_TIME: Final = "#reset-time"
 
 _HEADER_SIZE_MAX: Final = 128 * 1024
 _TICKET_SIZE: Final = 16
-#: The bytes that `ReadState.size` takes on the wire.
-_SIZE_FIELD_SIZE: Final = 4
 #: The size of an idempotency key on the wire: its hash, and the two digests of the call's fingerprint.
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
 #: The limit of an announced wall clock, in microseconds since 1970. An announced time can become the cluster time, so
@@ -272,10 +270,6 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
         case ReadTable() | WatchTable():
             *fields, _ = operation  # The last field is the code, which is the body.
             return OBJECT_QUERY, [_pack(name, *fields), operation.code]
-        case ReadState():
-            # The size is the body, which older leaders ignore. They would refuse another field in the header.
-            size = operation.size.to_bytes(_SIZE_FIELD_SIZE, "big") if operation.size else b""
-            return OBJECT_QUERY, [_pack(name, operation.log_index, operation.cursor), size]
         case Announce():
             header = _pack(name, operation.member_id, operation.wall_us, operation.format_min, operation.format_max)
             return OBJECT_ANNOUNCE, [header, operation.manifest]
@@ -344,8 +338,8 @@ def _decode_other(message_type: bytes, fields: Any, body: bytes) -> Operation | 
 def _decode_read(fields: Any, body: bytes) -> Operation | None:
     """Return a read-only request other than `Queries`, or None if it is unknown or invalid."""
     match fields:
-        case ("ReadState", int(index), None | (str(), bytes()) as cursor):
-            return ReadState(index, cursor, int.from_bytes(body[:_SIZE_FIELD_SIZE], "big"))
+        case ("ReadState", int(index), None | (str(), bytes()) as cursor, int(size)):
+            return ReadState(index, cursor, size)
         case ("ReadEntries", int(index), int(term)) if index >= 0:
             return ReadEntries(index, term)
         case ("ReadTable", str(space), bytes(start), bytes() | None as stop):

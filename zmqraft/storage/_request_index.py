@@ -308,36 +308,23 @@ class RequestIndex:
         self._remove(self._order.popleft())
         return run.count
 
-    def latest_seconds(self, last_index: int) -> int:
-        """Return the latest timestamp among the ids up to ``last_index``, or 0. Far-future ids are ignored."""
-        last_index = to_index(last_index)
-        if not self._order:
-            return 0
-        _, latest = self._recent_seconds()
-        # Timestamps above this limit are far in the future.
-        limit = latest + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
-        known = (first_id for tier in self._tiers() for first_id, index in tier._indexes.items() if index <= last_index)
-        timestamps = map(request_id_seconds, known)
-        return max((seconds for seconds in timestamps if seconds <= limit), default=0)
-
-    def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
-        """Serialize the ids from ``first_index`` to ``last_index`` whose timestamp is after ``after_seconds``.
+    def packed(self, last_index: int, first_index: int = 0) -> bytes:
+        """Serialize the ids from ``first_index`` to ``last_index``.
 
         Returns:
             One record per run, in the format of `SnapshotContext.request_ids`.
         """
         last_index = to_index(last_index)
-        after_seconds = to_index(after_seconds)
         first_index = to_index(first_index)
         parts = []
         if self._ahead is not None:
-            parts.append(self._ahead.packed(last_index, after_seconds, first_index))
+            parts.append(self._ahead.packed(last_index, first_index))
         # A run that begins before this index cannot reach ``first_index``.
         start_min = first_index - 0xFF
         for first_id, index in self._indexes.items():
             if index > last_index:
                 break
-            if index < start_min or request_id_seconds(first_id) <= after_seconds:
+            if index < start_min:
                 continue
             if first_id in self._long_ids:
                 parts.append(self._run(first_id).packed(first_index, last_index))

@@ -545,7 +545,7 @@ def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
     if path == "repair":
         rewrite_snapshot(leader, data)
         for offset, reply_count in [(64, 0), (0, 1), (64, 2)]:
-            request = Protocols.COPY_SNAPSHOT.encode_request(constants.COPY_SNAPSHOT, SECRET, offset)
+            request = Protocols.COPY_SNAPSHOT.encode_request(constants.COPY_SNAPSHOT, SECRET, offset, 0)
             clients.handle(b"reader", b"1", request, cluster.now)
             assert len(clients.replies) == reply_count
         return

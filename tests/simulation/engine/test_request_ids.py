@@ -8,17 +8,15 @@ from unittest import mock
 
 import pytest
 
-from support.mutant import changed
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
 from zmqraft.backup.download import _request_head
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
+from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.snapshot_requests import RECORD_SIZE, RequestIdPages
 from zmqraft.server.engine.clients import backpressure, requests
 from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
-from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
-from zmqraft.storage.request_index import RequestIndex
 
 HOUR = 3600.0
 REJECTED = (False, ABSENT)
@@ -260,12 +258,6 @@ def test_flood_of_future_ids_does_not_block_updates() -> None:
     cluster.run(0.5)
     run_with_load(cluster)
     assert retry(cluster, flood[0]) == 2
-    # A snapshot for a joining peer does not move the lower bound into the future either.
-    expired_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
-    assert expired_until <= cluster.wall
-    received = RequestIndex()
-    received.add_packed(listed, leader.log.last_index)
-    assert all(map(received.find, flood))
 
 
 def test_replies_with_request_ids_are_limited(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -274,7 +266,7 @@ def test_replies_with_request_ids_are_limited(cluster: VirtualCluster, monkeypat
     leader.compact(cluster.commit(b"data"))
     monkeypatch.setattr(backpressure, "CLIENT_SIZE_MAX", 1)
     for _ in range(3):
-        cluster.request(leader.id, b"id", [SNAPSHOT_REQUESTS, SECRET])
+        cluster.request(leader.id, b"id", Protocols.SNAPSHOT_REQUESTS.encode_request(SNAPSHOT_REQUESTS, SECRET, 1))
     cluster.run(0.1)
     assert (len(cluster.client_replies[b"id"]), leader.running.dropped["too many unread replies"]) == (1, 2)
 
@@ -296,9 +288,9 @@ def source(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> Peer:
     return leader
 
 
-def ask_for_ids(cluster: VirtualCluster, *first_index: int) -> tuple[Any, ...]:
+def ask_for_ids(cluster: VirtualCluster, first_index: int) -> tuple[Any, ...]:
     protocol = Protocols.SNAPSHOT_REQUESTS
-    cluster.request(cluster.leader().id, b"id", protocol.encode_request(SNAPSHOT_REQUESTS, SECRET, *first_index))
+    cluster.request(cluster.leader().id, b"id", protocol.encode_request(SNAPSHOT_REQUESTS, SECRET, first_index))
     cluster.run(0.1)
     (reply,) = cluster.client_replies.pop(b"id")
     return protocol.decode_response(reply)
@@ -330,21 +322,9 @@ def test_backup_copies_all_pages(cluster: VirtualCluster, source: Peer, compacts
     assert client.request.call_count == 5
 
 
-def test_older_version_gets_a_cutoff_instead_of_a_page(cluster: VirtualCluster, source: Peer) -> None:
-    index, expired_until, page, *_ = ask_for_ids(cluster)
-    assert (expired_until, page) == (source.log.request_index.latest_seconds(index), b"")
-
-
-def test_learner_copies_from_an_older_version(cluster: VirtualCluster) -> None:
-    cluster.commit(b"data")
-    cluster.transfer(None)  # The new leader's checkpoint has no id, so the learner asks for a second page.
-    cluster.run(1.0)
-    leader = cluster.leader()
-    index = leader.running.last_applied
-    leader.compact(index)
-    new = cluster.add("4", "123")
-    with changed(requests.ClientRequests, "_snapshot_requests", "first_index is None", "True")():
-        cluster.start(new.id)
-        cluster.run_until(lambda: new.log.snapshot.index)
-    assert new.running._catch_up._page_count == 2
-    assert new.log.packed_requests(index) == leader.log.packed_requests(index)
+def test_page_that_overlaps_the_previous_one_is_malformed(cluster: VirtualCluster, source: Peer) -> None:
+    pages = RequestIdPages()
+    *response, _removed = ask_for_ids(cluster, 1)
+    pages.add(*response)
+    with pytest.raises(RemoteProtocolError, match=f"from index {pages.next_index} on"):
+        pages.add(*response)

@@ -294,7 +294,7 @@ class Leader:
         elif message.type == b"*":
             driver.reply(message, Protocols.REQUEST_BROADCAST_URL, PUB_URL)
         elif message.type == CAPABILITIES and self.cluster_id:
-            driver.reply(message, Protocols.CAPABILITIES, 1, True)
+            driver.reply(message, Protocols.CAPABILITIES, 1)
         elif message.type == READ_INDEX and self.has_quorum:
             driver.reply(message, Protocols.READ_INDEX, len(self.terms), None)
         elif message.type == b"<":

@@ -199,16 +199,15 @@ def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
     assert index.find(request_id_at(NOW + 10**8, 2)) == 2
     # The sixteen newest ids begin with the one of entry 993.
     assert (len(index), index.prune_index(1008), index.expired_until) == (117, 892, NOW + 8920)
-    assert index.latest_seconds(1008) == index.newest_seconds == NOW + 10080
-    assert index.latest_seconds(950) == NOW + 9500
-    assert index.packed(900, NOW + 8990) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[897], 900)])
+    assert index.newest_seconds == NOW + 10080
+    assert index.packed(893) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[890], 893)])
     other = impl.RequestIndex(TTL_S)
     other.add_packed(index.packed(1008), 1008)
-    assert (len(other), other.prune_index(1008), other.latest_seconds(1008)) == (117, 1, NOW + 10080)
+    assert (len(other), other.prune_index(1008), other.newest_seconds) == (117, 1, NOW + 10080)
     index.add(impl.batch_of(entry(1009, request_id_at(NOW + 10**8, 2))))
     assert index.find(request_id_at(NOW + 10**8, 2)) == 2
     index.truncate_after(1)
-    assert (len(index), index.newest_seconds, index.prune_index(1), index.latest_seconds(1)) == (0, None, 1, 0)
+    assert (len(index), index.newest_seconds, index.prune_index(1)) == (0, None, 1)
 
 
 def test_no_expiry_without_ttl(impl: Implementation) -> None:
@@ -294,11 +293,8 @@ def test_compiled_matches_fallback(build: str, seed: int) -> None:
         elif kind < 0.83:
             cut = random.choice(HOSTILE) if hostile else max(last - random.choice((0, 1, 5, 100)), 0)
             calls = [(index.truncate_after, (cut,)) for index in indexes]
-        elif kind < 0.85:
-            until = random.choice(HOSTILE) if hostile else max(last - random.choice((0, 1, 5, 100)), 0)
-            calls = [(index.latest_seconds, (until,)) for index in indexes]
         elif kind < 0.89:
-            values = (last - random.choice((0, 5)), now - 100, last - random.choice((-5, 0, 5, 300)))
+            values = (last - random.choice((0, 5)), last - random.choice((-5, 0, 5, 300)))
             arguments = tuple(random.choice(HOSTILE) if hostile else value for value in values)
             calls = [(index.packed, arguments) for index in indexes]
         elif kind < 0.91:

@@ -351,17 +351,14 @@ def _receive_read_index(request: Request, frames: Sequence[bytes], session: Requ
             session.on_not_leader(request, decode_leader_id(leader_id), now)
             return None
         return int(index)
-    if len(frames) >= _CONFIG_FRAMES:
-        info = decode_cluster_info(frames)
-        if not info.is_leader:
-            session.on_not_leader(request, info.leader_id, now)
-            return None
+    if len(frames) < _CONFIG_FRAMES:
+        Protocols.CAPABILITIES.decode_response(frames)
+        session.link.has_read_index = True
+        session.resend(request, now)
+        return None
+    info = decode_cluster_info(frames)
+    if info.is_leader:
+        session.fail(request, NotSupportedError("linearizable reads are not available: the leader runs zmq-raft"))
     else:
-        _, supports_read_index, _ = Protocols.CAPABILITIES.decode_response(frames)
-        if supports_read_index:
-            session.link.has_read_index = True
-            session.resend(request, now)
-            return None
-    error = "linearizable reads are not available: the leader runs zmq-raft or an earlier version of zmqraft"
-    session.fail(request, NotSupportedError(error))
+        session.on_not_leader(request, info.leader_id, now)
     return None

@@ -155,5 +155,5 @@ def test_repairing_donor_resumes_only_its_own_downloads(tmp_path: Path) -> None:
         contextlib.closing(repair.Repair(settings, state, damage.value, Random(0))) as donor,
     ):
         for offset, is_served in [(64, False), (0, True), (64, True)]:
-            request = Protocols.COPY_SNAPSHOT.encode_request(COPY_SNAPSHOT, settings.secret, offset)
+            request = Protocols.COPY_SNAPSHOT.encode_request(COPY_SNAPSHOT, settings.secret, offset, 0)
             assert (donor.receive([b"reader", b"1", *request], 0.0) is not None) == is_served

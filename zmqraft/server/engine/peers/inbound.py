@@ -315,13 +315,13 @@ class InboundRpcs:
         _, _, peer_id, run_id, url = Protocols.CAPABILITIES.decode_request(frames)
         encode = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
-            return encode(self._limits.append_size_max, True)
+            return encode(self._limits.append_size_max)
         if peer_id != self._raft.id:
             # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
             if url is not None and not self._raft.is_admitted:
                 self._identities.observe_leader(peer_id, url)
             self._identities.observe(peer_id, run_id, is_response=False)
-        return encode(self._limits.append_size_max, True, self._identities.run_id)
+        return encode(self._limits.append_size_max, self._identities.run_id)
 
     def _check_sender(self, identity: bytes, peer_id: str) -> None:
         """Raise `RemoteProtocolError` unless the sender is a member or a zmqraft peer of this cluster.

@@ -306,7 +306,7 @@ class OutboundRpcs:
         self._raft.step_snapshot_reply(peer.id, term, snapshot.index if is_complete else None, now)
 
     def _receive_capabilities(self, peer: RemotePeer, frames: Sequence[bytes]) -> None:
-        append_size_max, _, run_id = Protocols.CAPABILITIES.decode_response(frames)
+        append_size_max, run_id = Protocols.CAPABILITIES.decode_response(frames)
         self._identities.observe(peer.id, run_id, is_response=True)
         if peer.snapshot is not None and not peer.snapshot.is_extended:
             # The transfer began in zmq-raft's format, which a zmqraft peer ignores from a zmqraft leader. Restart it.

@@ -91,16 +91,16 @@ class AdmissionRecord:
                 "founders": dict(founders),
                 "cluster_id": str(cluster_id),
                 "removed": list(removed),
+                "is_exclusive": bool(is_exclusive),
             }:
                 has_only_strings = all(isinstance(item, str) for item in [*founders.values(), *removed])
                 restore = value.get("restore")
                 if _CLUSTER_ID.fullmatch(cluster_id) and has_only_strings and restore in (None, "waiting"):
-                    is_exclusive = value.get("is_exclusive") is True
                     lost = value.get("first_lost")
                     runs_zmqraft = value.get("runs_zmqraft")
                     if isinstance(lost, int | None) and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft)):
-                        required = (incarnation, is_admitted, founders, cluster_id, removed)
-                        return cls(*required, is_exclusive, restore, lost, runs_zmqraft)
+                        required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
+                        return cls(*required, restore, lost, runs_zmqraft)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
