@@ -56,7 +56,7 @@ def test_page_matches_examples(name: str) -> None:
 
 
 def test_log_layer_testing_example() -> None:
-    page = (ROOT / "docs/log-testing.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/log-deploys.md").read_text(encoding="utf-8")
     check, failover = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     for snippet in (check, failover):
         subprocess.run([sys.executable, "-W", "error", "-c", snippet], cwd=ROOT / "examples", check=True)
