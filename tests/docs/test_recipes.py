@@ -49,8 +49,10 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    # Some snippets are not files. test_fragments.py, test_shutdown.py and simulation/test_calls.py run them.
-    assert len(shown) == page.count("```python") - {"log-layer": 3, "log-clients": 6}.get(name, 0)
+    # Some snippets are not files. test_fragments.py, test_shutdown.py, test_streaming.py and
+    # simulation/test_calls.py run them.
+    snippet_counts = {"log-layer": 3, "log-clients": 6, "log-subscribers": 1}
+    assert len(shown) == page.count("```python") - snippet_counts.get(name, 0)
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 

@@ -30,6 +30,7 @@ from zmqraft.testing.elections import repeated
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/streaming"
 GUIDE = (ROOT / "docs/streaming.md").read_text(encoding="utf-8")
+SUBSCRIBERS_GUIDE = (ROOT / "docs/log-subscribers.md").read_text(encoding="utf-8")
 
 IS_FULL_SIZE = os.environ.get("ZMQRAFT_STREAMING_FULL") == "1"
 KEPT_MIB = 64 if IS_FULL_SIZE else 8
@@ -206,8 +207,8 @@ def test_pipeline_under_faults(tmp_path: Path) -> None:
     assert KEPT_MIB < pipeline.peak_mib <= DIRECTORY_MIB_MAX
 
 
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
+def blocks(language: str, page: str = GUIDE) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.quick
@@ -255,7 +256,7 @@ def test_consumer_refuses_a_recreated_cluster(tmp_path: Path) -> None:
 
 def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
     names: dict[str, Any] = {}
-    exec(blocks("python")[5], names)
+    exec(blocks("python", SUBSCRIBERS_GUIDE)[1], names)
     with LocalCluster(size=1, settings={"data": {"compact": {"keepBytes": 0, "discard": True}}}) as cluster:
         client = cluster.client()
         client.request_update(b"discarded")
@@ -268,8 +269,7 @@ def test_skipping_a_gap(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_uses_of_the_read_index() -> None:
-    page = (ROOT / "docs/log-subscribers.md").read_text(encoding="utf-8")
-    (lag,) = re.findall(r"measure the lag.*`(.*)`", page)
+    (lag,) = re.findall(r"measure the lag.*`(.*)`", SUBSCRIBERS_GUIDE)
     with LocalCluster(size=1) as cluster:
         client = cluster.client()
         client.request_update(b"old")
@@ -281,4 +281,4 @@ def test_uses_of_the_read_index() -> None:
 
 
 def test_local_cluster_of_the_guide() -> None:
-    exec(blocks("python")[6], {})
+    exec(blocks("python")[5], {})
