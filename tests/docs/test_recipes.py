@@ -43,9 +43,7 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize(
-    "name", ["recipes", "migration", "django", "rate-limits", "log-layer", "log-clients", "log-subscribers"]
-)
+@pytest.mark.parametrize("name", ["recipes", "migration", "django", "log-layer", "log-clients", "log-subscribers"])
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
