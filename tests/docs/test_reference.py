@@ -16,7 +16,7 @@ from support.reference import DOCUMENTED, MEMBERS, MODULES, exports, is_public
 
 ROOT = Path(__file__).parents[2]
 #: These pages are for contributors.
-INTERNAL_PAGES = {"design.md", "protocol.md"}
+INTERNAL_PAGES = {"decisions.md", "design.md", "protocol.md"}
 GUIDES = [page for page in sorted((ROOT / "docs").glob("*.md")) if page.name not in INTERNAL_PAGES]
 SOURCES = [ROOT / "README.md", *GUIDES, *sorted((ROOT / "examples").rglob("*.py"))]
 

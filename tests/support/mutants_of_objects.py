@@ -1,4 +1,4 @@
-"""Mutants of replicated objects, grouped by the invariants in docs/design.md. They have no numbered fault rows."""
+"""Mutants of replicated objects, grouped by the invariants in docs/decisions.md. They have no numbered fault rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outgoing connections of peers, clients and subscribers. See docs/design.md, "Connections".
+"""Outgoing connections of peers, clients and subscribers. See docs/decisions.md, "Connections".
 
 Name resolution and reconnection are done here, not by libzmq. Each attempt gets a new socket with one numeric address,
 and nothing is sent before the handshake succeeds. The *owner* (the object that uses an `OutgoingConnection`) therefore
