@@ -219,6 +219,15 @@ def test_timeout_has_the_id_that_makes_a_retry_safe(leader: Leader) -> None:
     assert leader.machine.updates == [b"direct", b"no room"]
 
 
+@pytest.mark.usefixtures("no_timeout")
+def test_declined_update_gets_a_new_id_if_its_own_is_too_old(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The old id stands in for a long outage after the direct attempt."""
+    expired_ids = [new_request_id(1.0)]
+    monkeypatch.setattr(local_updates, "new_request_id", expired_ids.pop)
+    assert leader.peer.apply(b"update") == b"1"
+    assert not expired_ids
+
+
 def fill_disk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(OS_FILE_SYSTEM), "free_space", lambda *_: (0, 2**40))
     engine = leader.peer._host.engine

@@ -135,6 +135,25 @@ def test_restarts_are_limited(leader_index: int) -> None:
         back_up(6)
 
 
+def test_restart_leaves_a_former_leader() -> None:
+    """A former leader still serves the request ids of its older snapshot, but refuses a read index."""
+    with scripted_leader([("a", URL)], 5, [], []) as cluster:
+        client = module.ZmqRaftClient().__enter__()
+        log = module._BackupSubscriber().__enter__()
+        log.get_batch.side_effect = lambda: SnapshotChunk(index=5, term=1, offset=0, size=5, data=b"state")
+
+        def respond(protocol: object, *_: object, **__: object) -> object:
+            if protocol is Protocols.PEER_STATUS:
+                return ({"hasObjects": False},)
+            # The leader has changed after the first read index.
+            snapshot_index = 5 if client.read_index.call_count > 1 else 4
+            return (snapshot_index, 0, b"", None, ())
+
+        client.request.side_effect = respond
+        download(cluster, file := io.BytesIO())
+    assert Backup(file, "backup").snapshot.index == 5
+
+
 def test_page_may_wait_behind_the_log_on_a_slow_link() -> None:
     pages = [RequestTimeoutError("no page"), (1, 9, 0, id_record(9))]
     assert downloaded_with_pages(snapshot(9), pages, is_receiving=True).snapshot.request_ids == id_record(9)
