@@ -110,6 +110,24 @@ def test_batches_finish_despite_small_responses(inline: bool) -> None:
     assert cluster.client.counts == {"results": 6, "queries": 5}
 
 
+def test_partial_response_finishes_its_calls_at_once() -> None:
+    """By the time of a second request, the leader may have forgotten their results."""
+
+    def drops_retries(is_reply: bool, source: str, target: str, frames: list[bytes]) -> bool:
+        return is_reply or frames[1] != APPLY or next(numbers) == 0
+
+    with simulated_calls(has_tiny_limits=True):
+        cluster = CallCluster(inline=True)
+        numbers = itertools.count()
+        cluster.network.filter = drops_retries
+        operations = [cluster.client.apply() for _ in range(5)]
+        cluster.run(0.2)
+        assert (operations[0].is_done, operations[-1].is_done) == (True, False)
+        cluster.network.filter = None
+        cluster.finish(*operations)
+    check_key_values(cluster.client.history)
+
+
 @pytest.mark.parametrize("is_local", [False, True], ids=["client", "peer"])
 def test_update_does_not_overtake_a_lost_one(is_local: bool) -> None:
     cluster = CallCluster(inline=True)

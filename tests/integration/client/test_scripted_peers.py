@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
+import msgpack
 import pytest
 import zmq
 
@@ -493,6 +494,19 @@ class TestOtherRequests:
 
         with_client(clients, scripted, scenario)
 
+    @pytest.mark.quick("asyncio")
+    def test_change_names_the_members_that_it_expects(self, clients: Clients, scripted: FakePeers) -> None:
+        """Otherwise, the leader could not refuse a change that would undo a concurrent one."""
+        changes: list[Any] = []
+
+        def accept(arguments: Frames) -> list[Frames]:
+            changes.append([msgpack.unpackb(frame) for frame in arguments])
+            return [Protocols.CONFIG_UPDATE.encode_response(1, 9)]
+
+        scripted["1"].script[CONFIG_UPDATE] = accept
+        with_client(clients, scripted, lambda client: client.remove_member("3"))
+        assert changes == [[scripted.peer_list[:2], scripted.peer_list]]
+
     def test_custom_and_raw_messages(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             scripted["1"].script[b"kv"] = lambda arguments: [[b"answer", *arguments]]
@@ -649,6 +663,26 @@ class TestSubscribers:
 
         with_client(clients, scripted, scenario, "ZmqRaftSubscriber", broadcast_timeout=0.25)
 
+    @pytest.mark.quick("asyncio")
+    def test_polls_as_soon_as_its_publisher_is_lost(self, clients: Clients, scripted: FakePeers) -> None:
+        """The leader names another peer's publisher, so that only that connection breaks."""
+        leader = scripted["1"]
+        publisher = scripted["2"]
+
+        async def scenario(subscriber: Any) -> None:
+            pulses: list[object] = []
+            subscriber.on("pulse", lambda *pulse: pulses.append(pulse))
+            # A subscriber polls until its first broadcast. The later ones outlast that last poll.
+            while len(pulses) < 10:
+                publisher.publish_frames(Protocols.STATE_BROADCAST.encode_request(SECRET, 1, 0, []))
+                await asyncio.sleep(0.002)
+            await asyncio.to_thread(publisher.stop)
+            scripted.commit(b"after")
+            assert await subscriber.get(LONG_S) == scripted.log[0]
+
+        leader.script[b"*"] = lambda _: [Protocols.REQUEST_BROADCAST_URL.encode_response(publisher.pub_url)]
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", broadcast_timeout=10 * LONG_S)
+
     def test_drops_messages_from_other_cluster(self, clients: Clients, scripted: FakePeers) -> None:
         """SUB sockets match prefixes, so messages with a longer secret get through."""
 
@@ -708,3 +742,27 @@ class TestSubscribers:
                 await subscriber.get()
 
         clients.run(scenario())
+
+    @pytest.mark.quick("asyncio")
+    def test_failure_does_not_look_like_the_end(self, clients: Clients, scripted: FakePeers) -> None:
+        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+
+        async def scenario(subscriber: Any) -> None:
+            assert await anext(subscriber) == scripted.log[0]
+            await asyncio.to_thread(context.term)
+            with pytest.raises(ClosedError):
+                await anext(subscriber)
+
+        scripted.fill(1)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", context=context)
+
+    @pytest.mark.quick("asyncio")
+    def test_early_close_does_not_look_like_the_end_of_the_log(self, clients: Clients, scripted: FakePeers) -> None:
+        async def scenario(subscriber: Any) -> None:
+            assert await anext(subscriber) == scripted.log[0]
+            await subscriber.close()
+            with pytest.raises(ClosedError):
+                await anext(subscriber)
+
+        scripted.fill(2)
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", follow=False)

@@ -855,6 +855,15 @@ class TestSinglePeer:
         assert driver.session.counters.searches > 1
         assert set(driver.links) == {URLS["2"]}
 
+    def test_keeps_its_connection_to_a_follower(self) -> None:
+        """A follower's reply to a probe is no failure, and a new connection would lose the replies on their way."""
+        driver = Driver.for_peer("2")
+        driver.start(MessageRequest(SECRET, b"kv", [], Sink()))
+        driver.read()
+        driver.advance(TIMEOUT_S)
+        driver.cluster_info(driver.read_one(b"^"), "1")
+        assert driver.links == [URLS["2"]]
+
     def test_requires_exactly_one_url(self) -> None:
         peers: list[tuple[str | None, str]] = [(None, URLS["1"]), (None, URLS["2"])]
         for wrong in (peers, []):
