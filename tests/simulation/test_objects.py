@@ -94,6 +94,33 @@ def test_pending_reads_fail_at_the_end_of_the_term(monkeypatch: pytest.MonkeyPat
     assert [decode_response([frame])[:2] for frame in frames] == [(Status.LEADERSHIP_LOST, None)] * 4
 
 
+def test_follower_redirects_a_call_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    scenario = Scenario("client")
+    frames: list[bytes] = []
+    monkeypatch.setattr(scenario.follower.host, "send", lambda _, reply: frames.extend(reply))
+    scenario.follower.machine.on_request((b"client", b"1"), *encode_request(Queries([])), ANONYMOUS)
+    scenario.cluster.run(0.01)
+    assert [decode_response([frame]).status for frame in frames] == [Status.NOT_LEADER]
+
+
+def test_status_lists_data_that_newer_code_has_added() -> None:
+    cluster = SimulatedCluster(3)
+    with contextlib.closing(Applications(cluster, [])) as applications:
+        for peer_id in cluster.ids:
+            applications.set_code(peer_id, 1)
+        cluster.start()
+        cluster.run(1.0)
+        old = cluster.peers["3"]
+        assert old.host.status()["objects"]["orphans"] == []
+        applications.set_code("1", 2)
+        cluster.kill("1")
+        cluster.start("1")
+        cluster.run(2.0)
+        applications._members["1"].spawn(partial(applications._call, call=_Call(1, "remark")))
+        cluster.run(3.0)
+        assert old.host.status()["objects"]["orphans"] == ["field Account.transfer_count in Bank"]
+
+
 def test_observer_drops_history_that_recovery_discards() -> None:
     """After the one lost entry, the survivor's log continues with Raft's own entries, which any state accepts."""
     outlive_recovery("observer")
