@@ -110,6 +110,16 @@ def test_snapshot_waits_for_the_retained_entries(compact: dict[str, int], kept_c
     assert service.readable_count == kept_count
 
 
+def test_nothing_is_retained_without_a_threshold() -> None:
+    """The default retains half of a threshold, so without one, the snapshot would wait forever."""
+    service = Service()
+    service.write(10)
+    assert service.snapshot_files() == ["snap", "snap.next"]
+    service.configure("1", after_bytes=None)
+    service.deploy(Total)
+    assert (service.peer.log.snapshot.index, service.snapshot_files()) == (11, ["snap"])
+
+
 def test_briefly_stopped_follower_needs_no_snapshot() -> None:
     service = Service(size=3)
     service.write(9)

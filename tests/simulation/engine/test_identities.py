@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, settled, started
-from zmqraft.constants import CAPABILITIES, PING
+from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
+from zmqraft.constants import CAPABILITIES, PING, REQUEST_VOTE
 from zmqraft.protocol import EntryType, LogEntry, Protocols, encode_json
 from zmqraft.server.engine.peers.identities import routing_id
 
@@ -120,6 +120,26 @@ def test_rejects_same_leader_id_from_other_cluster() -> None:
     assert cluster.leader() is leader
 
 
+def test_follower_belongs_to_the_cluster_whose_entries_it_commits() -> None:
+    """Initial members with different peer lists disagree on the cluster id until then."""
+    follower = Follower()
+    leader = routing_id(bytes(8), "1", "ab" * 8)
+    stranger = routing_id(bytes(8), "1", follower.cluster.cluster_id)
+    for identity, index, data in [(leader, 1, b"first"), (stranger, 2, b"foreign"), (leader, 2, b"second")]:
+        request = append(1, index - 1, index - 1, index, entry(index, 1, data))
+        follower.cluster.inject("1", index, request, identity)
+        follower.cluster.run(0.01)
+    assert follower.peer.data == [b"first", b"second"]
+
+
+@pytest.mark.parametrize(("arguments", "sender"), [([], "a client"), ([b"2"], "peer '2'")], ids=["short", "with id"])
+def test_warns_of_wrong_secret(arguments: list[bytes], sender: str, caplog: pytest.LogCaptureFixture) -> None:
+    follower = Follower()
+    assert follower.send([REQUEST_VOTE, b"wrong", *arguments]) is None
+    assert follower.peer.failure is None
+    assert f"ignoring {sender}, which has a wrong secret" in caplog.text
+
+
 def test_leader_ignores_pings_from_former_member() -> None:
     """After ``zmqraft data recover``, a response would raise the old members to the survivor's term."""
     cluster, _ = started(1)
@@ -143,6 +163,6 @@ def test_drops_vote_request_with_invalid_id(candidate_id: str) -> None:
 @pytest.mark.parametrize("peer", [("a\0", "tcp://127.0.0.1:9"), ("a", "tcp://127.0.0.1:9\0")])
 def test_drops_configuration_that_cannot_be_stored(peer: tuple[str, str]) -> None:
     follower = Follower(1)
-    entry = LogEntry(2, 1, EntryType.CONFIG, bytes(12), encode_json([peer]))
-    assert follower.send(append(1, 1, 1, 2, entry.to_bytes())) is None
+    change = LogEntry(2, 1, EntryType.CONFIG, bytes(12), encode_json([peer]))
+    assert follower.send(append(1, 1, 1, 2, change.to_bytes())) is None
     assert (follower.peer.log.last_index, follower.peer.running.dropped.total()) == (1, 1)

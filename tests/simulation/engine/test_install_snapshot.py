@@ -303,6 +303,33 @@ def test_outdated_configuration_stays_unconfirmed() -> None:
     assert behind.members == "123"
 
 
+def test_own_snapshot_keeps_a_change_that_a_zmq_raft_snapshot_has_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The snapshot from zmq-raft has no configuration, and the change is no longer in the log."""
+    monkeypatch.setattr("support.virtual_cluster._Machine.snapshot", lambda _: b"state")
+    cluster = VirtualCluster(3)
+    behind = cluster.add("4", "123")
+    cluster.zmq_raft_ids = {"1", "2", "3", "4"}
+    cluster.start()
+    cluster.change("1234")
+    check_same(cluster)
+    cluster.partition("123")
+    others = [cluster.peers[peer_id] for peer_id in "123"]
+    index = advance(cluster, 3)
+    compact_all(cluster, *others, index=index)
+    cluster.heal()
+    cluster.run_until(lambda: behind.log.snapshot.index == index and behind.running.raft.is_configuration_known)
+    advance(cluster, 1)
+    check_same(cluster)
+
+    monkeypatch.setattr(type(behind.running), "zmq_raft_members", lambda _: [])
+    compaction = behind.host.compactor.request(force=False, install=False)
+    cluster.run_until(compaction.done)
+    assert compaction.result() > index
+    cluster.crash(behind.id)
+    cluster.start(behind.id)
+    assert behind.members == "1234"
+
+
 def test_joint_configuration_stays_unconfirmed() -> None:
     """The configuration after it may have the same peers, so a list of peers confirms neither. Found by seed 17949."""
     cluster = VirtualCluster(3)
@@ -571,6 +598,19 @@ def test_download_does_not_resume_in_rewritten_snapshot(path: str) -> None:
                 other = (b"reader", b"other")
                 next(clients.streams.request(other, 0, 1, None, last_index, cluster.now, use_packing=use_packing))
     assert received == data
+
+
+def test_zmq_raft_reader_gets_a_gap_in_rewritten_snapshot() -> None:
+    """That reader checks only the offset of a chunk, and would not notice its changed total size."""
+    cluster = with_small_chunks()
+    leader, _, _ = fallen_behind(cluster)
+    rewrite_snapshot(leader, bytes(leader.log.snapshot.size))
+    request = Protocols.REQUEST_ENTRIES.encode_request(constants.REQUEST_ENTRIES, SECRET, 0, None, 64)
+    cluster.request(leader.id, b"resumed", request)
+    cluster.run(0.01)
+    (reply,) = cluster.client_replies[b"resumed"]
+    _, (offset, _, _), _, _ = Protocols.REQUEST_ENTRIES.decode_response(reply)
+    assert offset > 64
 
 
 def test_transfer_does_not_resume_in_rewritten_snapshot() -> None:

@@ -160,6 +160,18 @@ def test_transient_clock_jump_has_no_effect(
     assert "clock" not in caplog.text
 
 
+def test_transient_clock_jumps_do_not_add_up(
+    cluster: VirtualCluster, leader: Peer, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        leader.clock_step = 9 * HOUR
+        cluster.run(6.0)
+        leader.clock_step = 0.0
+        cluster.run(0.5)
+    assert cluster.leader() is leader
+    assert "clock" not in caplog.text
+
+
 def test_lasting_clock_jump_transfers_leadership(cluster: VirtualCluster, caplog: pytest.LogCaptureFixture) -> None:
     leader = cluster.leader()
     run_with_load(cluster, 0.5)

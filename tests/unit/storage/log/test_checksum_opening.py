@@ -228,6 +228,16 @@ def test_checksums_not_added_to_zmq_raft_files(tmp_path: Path) -> None:
     assert_opens(tmp_path, entries(1, 20))
 
 
+def test_commit_loop_cannot_write_to_a_file_without_checksums(tmp_path: Path) -> None:
+    """It writes a checksum for each entry, and such a file has no room for them."""
+    make_log(tmp_path, entries(1, 6))
+    without_checksums(tmp_path)
+    with contextlib.closing(open_log(tmp_path)) as log:
+        assert log.open_tail(7, size_max=1000) is None
+        log.append(EntryBatch.from_entries(entries(7, 9)))
+        assert log.open_tail(10, size_max=1000) is not None
+
+
 def test_zmq_raft_appends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_log(tmp_path, entries(1, 9))
     append_as_zmq_raft(file(tmp_path, 8), *entries(10, 12, 2))

@@ -604,6 +604,17 @@ def test_failed_preallocation_stops_log() -> None:
     log.preallocate()
 
 
+def test_commit_loop_cannot_write_after_a_failure() -> None:
+    probe = ProbeFileSystem(SimulatedDisk())
+    with contextlib.closing(open_log(probe)) as log:
+        log.append(batch(1, 2))
+        assert log.open_tail(3, size_max=1000) is not None
+        probe.fail_at = len(probe.events)
+        with pytest.raises(StorageFailedError):
+            log.sync()
+        assert log.open_tail(3, size_max=1000) is None
+
+
 def test_concurrent_prepare(tmp_path: Path) -> None:
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
     stop = threading.Event()
