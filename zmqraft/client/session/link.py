@@ -51,7 +51,7 @@ class Link:
     has_response: bool = False
     #: Whether the peer is known to support the zmqraft extensions.
     is_zmqraft: bool = False
-    #: Whether the peer has listed ReadIndex among its capabilities.
+    #: Whether the peer has replied to Capabilities, and so supports ReadIndex.
     has_read_index: bool = False
     #: The cluster id that the peer has reported, if any.
     cluster_id: str | None = None
