@@ -967,6 +967,22 @@ class TestLag:
         assert link.subscription.is_fresh
         assert link.carried_count < 1.05 * link.subscription.position
 
+    def test_second_lag_also_lasts_until_the_fetches_stop_shrinking(self, link: SlowLink) -> None:
+        """Its first fetch is small, but only because it began before the buffer overflowed."""
+        link.run(30)
+        terms = link.leader.terms
+        terms += [1] * (BUFFER_COUNT // 3)  # Their broadcasts are lost, so a fetch begins.
+        link.run(2 * STEP_S)
+        first_index = len(terms) + 1
+        terms += [1] * BACKLOG_COUNT
+        link.harness.publish(len(terms), first_index)
+        link.capacity = BUFFER_COUNT  # The fetch completes in the next step.
+        link.run(STEP_S)
+        link.capacity = WRITE_COUNT + 4
+        link.run(30)
+        assert link.urls == [None, PUB_URL] * 3
+        assert link.lag == 0
+
     def test_is_fresh_only_at_the_end_and_never_times_out(self, link: SlowLink) -> None:
         link.run(30)
         ((name, lag),) = link.events
