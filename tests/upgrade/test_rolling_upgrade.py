@@ -23,7 +23,7 @@ from zmqraft.cli.keys import create_key
 from zmqraft.protocol import Protocols
 
 #: A tag or a commit. The release checklist in CONTRIBUTING.md moves it.
-PREVIOUS_RELEASE = "fbae8822270b4d73c54920fdb6f640553d73d586"
+PREVIOUS_RELEASE = "17b93329005cbde74ecd1c8b7ea35c02af348da1"
 
 #: Without -P, the zmqraft in the working directory would hide that of the release.
 PYTHON = (sys.executable, "-P")
