@@ -124,8 +124,9 @@ def test_follower_belongs_to_the_cluster_whose_entries_it_commits() -> None:
     """Initial members with different peer lists disagree on the cluster id until then."""
     follower = Follower()
     leader = routing_id(bytes(8), "1", "ab" * 8)
-    stranger = routing_id(bytes(8), "1", follower.cluster.cluster_id)
-    for identity, index, data in [(leader, 1, b"first"), (stranger, 2, b"foreign"), (leader, 2, b"second")]:
+    foreign_leader = routing_id(bytes(8), "1", follower.cluster.cluster_id)
+    appends = [(leader, 1, b"first"), (foreign_leader, 2, b"foreign"), (leader, 2, b"second")]
+    for identity, index, data in appends:
         request = append(1, index - 1, index - 1, index, entry(index, 1, data))
         follower.cluster.inject("1", index, request, identity)
         follower.cluster.run(0.01)
