@@ -59,11 +59,14 @@ groups:
           remedy: Run zmqraft doctor, which shows the reason.
 
       - alert: ZmqraftDiskFilling
-        expr: zmqraft_disk_free_bytes < 1e9 or predict_linear(zmqraft_disk_free_bytes[1h], 4 * 3600) < 0
+        expr: >-
+          zmqraft_disk_free_bytes < 1e9
+          or predict_linear(zmqraft_disk_free_bytes[1h], 4 * 3600) < 0
+          or predict_linear(zmqraft_log_disk_free_bytes[1h], 4 * 3600) < 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The disk of peer {{ $labels.peer }} is nearly full, or will be in four hours.
+          summary: A disk of peer {{ $labels.peer }} is nearly full, or will be in four hours.
           remedy: >-
             Use a larger disk, or run zmqraft doctor. A log shrinks only with snapshots, or with data.compact.discard for
             a plain log, and never below a number in data.compact.keepBytes. Below 64 MiB, the peer refuses updates.

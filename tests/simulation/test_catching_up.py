@@ -151,7 +151,7 @@ def test_full_disk_releases_the_log(cluster: LaggingCluster, monkeypatch: pytest
     cluster.set_link(WRITE_RATE)
     cluster.start_reader("follower")
     cluster.run(8.0)
-    monkeypatch.setattr(type(cluster.source.running), "spare_size", 2 * STATE_SIZE)
+    monkeypatch.setattr(type(cluster.source.host.compactor.policy), "_has_space", False)
     cluster.run(4.0)
     assert cluster.status["laggingReaders"] == {cluster.behind.id: "disk"}
 

@@ -13,6 +13,7 @@ from simulator.environment import Violation
 from simulator.run import Workload, run_plan, run_seed
 from simulator.thresholds import shrink_limits, shrunk
 from zmqraft.server.engine import disk_space
+from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.admission import Admission
 
 DISKS = Workload(has_finite_disks=True)
@@ -33,16 +34,17 @@ def test_free_space_follows_the_files() -> None:
     assert disk.free_space("/") == (100, 100)
 
 
-@pytest.mark.quick("5", "9", "12", "18", "31")
-@pytest.mark.parametrize("number", [1, 5, 9, 12, 18, 24, 27, 31])
+@pytest.mark.quick("5", "9", "12", "18", "31", "40")
+@pytest.mark.parametrize("number", [1, 5, 9, 12, 18, 24, 27, 31, 40, 41, 44])
 def test_seed_passes(number: int) -> None:
     result = run_seed(number, workload=DISKS)
     assert result.violation is None, result.message
 
 
 @pytest.mark.parametrize("kind", [StateInMemory, Objects])
-def test_plan_replays_without_the_commit_loop(kind: type[Service]) -> None:
-    plan = Plan(kind, "leader dies", Setup(kept_mib=64, state_mib=15), before=2.0, missed=1.0)
+@pytest.mark.parametrize("story", ["leader dies", "disks fill"])
+def test_plan_replays_without_the_commit_loop(kind: type[Service], story: str) -> None:
+    plan = Plan(kind, story, Setup(kept_mib=64, state_mib=15), before=2.0, missed=1.0)
     assert run_plan(1, plan).trace_hash == run_plan(1, plan, workload=replace(DISKS, uses_commit_loop=False)).trace_hash
 
 
@@ -94,3 +96,21 @@ def test_remedy_for_a_follower_that_has_filled_its_disk(monkeypatch: pytest.Monk
             follower.disk.capacity = 2 * service.disk_size()
         service.start(follower.id)
         story.finish()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value"),
+    [
+        (ClientRequests, "set_room", lambda *_: None),
+        (disk_space, "_CHECK_FRACTION", 1000),
+        (disk_space, "_NOTICE_ROOM", 1 << 10),
+    ],
+    ids=["no limit on pending updates", "only periodic checks", "no early notices"],
+)
+def test_finds_bursts_that_use_up_the_reserve(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object
+) -> None:
+    plan = Plan(PlainLog, "disks fill", Setup(kept_mib=640, link_speed=200, apply_speed=200), before=0, missed=0)
+    assert [run_plan(seed, plan).violation for seed in range(3)] == [None] * 3
+    monkeypatch.setattr(owner, name, value)
+    assert any(run_plan(seed, plan).violation in ("reserve used up", "disk full") for seed in range(3))

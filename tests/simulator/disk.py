@@ -178,6 +178,7 @@ class SimulatedDisk(FileSystem):
         drops_pages: Whether data stays readable after a failed sync, but is never written back, as on Linux.
         is_full: Whether growing a file fails with ENOSPC.
         free_size: The reported free space in bytes. It has no other effect.
+        foreign_size: The bytes of other programs' files, which the reported size includes besides ``capacity``.
         capacity: The size of the disk in bytes, or None. If set, the free space follows the files, and can run out.
         sync_s: The sync latency in seconds, which the caller simulates.
         cut_after: The number of disk changes before power fails. Further changes raise `PowerCut` until `power_cut`
@@ -202,6 +203,7 @@ class SimulatedDisk(FileSystem):
         self.drops_pages = False
         self.is_full = False
         self.free_size = DISK_SIZE
+        self.foreign_size = 0
         self.capacity: int | None = None
         #: With a capacity, the most bytes that the files have ever needed.
         self.peak_size = 0
@@ -460,7 +462,7 @@ class SimulatedDisk(FileSystem):
     def free_space(self, path: str) -> tuple[int, int]:
         if self.capacity is None:
             return self.free_size, DISK_SIZE
-        return max(self.capacity - self._used_size(), 0), self.capacity
+        return max(self.capacity - self._used_size(), 0), self.capacity + self.foreign_size
 
     def truncate(self, handle: int, size: int) -> None:
         self._change()

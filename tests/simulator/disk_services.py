@@ -24,7 +24,7 @@ from simulator.thresholds import Thresholds, default_of
 from zmqraft import KeyValue, LogEntry, constants
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.config.settings import CompactSettings, DataSettings, ObjectLimits
-from zmqraft.errors import RequestTimeoutError
+from zmqraft.errors import DiskFullError, RequestTimeoutError
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -52,10 +52,13 @@ _SCALED: Final = {
     "Limits": ("apply_size_max", "catch_up_margin"),
     "constants": ("SMALL_INDEX_FILE_SIZE", "INDEX_FILE_DATA_SIZE_MAX"),
     "protocol.part_size": ("PART_SIZE_MAX",),
+    "replicated.leader.executor": ("_ENTRY_SIZE", "_ENTRY_SIZE_MIN", "_UNCOMMITTED_SIZE_MAX"),
+    "replicated.messages": ("BATCH_SIZE",),
     "server.engine.clients.entry_streams": ("ITERATION_SIZE_MAX", "_BOOST_SIZE_MAX"),
     "server.engine.clients.log_readers": ("_SNAPSHOT_SIZE_MIN",),
+    "server.engine.clients.requests": ("UNCOMMITTED_SIZE_MAX",),
     "server.engine.clients.stream_window": ("WINDOW_SIZE_MAX",),
-    "server.engine.disk_space": ("_FILE_MARGIN", "_RESERVE"),
+    "server.engine.disk_space": ("_FILE_MARGIN", "_RESERVE", "_NOTICE_ROOM"),
     "server.host.compaction_policy": ("_GAIN_MIN", "_ESTIMATE_MIN"),
     "server.host.host": ("_APPLY_QUEUE_SIZE_MAX", "_APPLY_STEP_SIZE_MAX"),
     "storage.fs.data_directory": ("_RESERVE_MAX",),
@@ -139,6 +142,12 @@ class Service(SimulatedCluster):
     def end(self) -> None:
         """Release what the run has left."""
 
+    def write_burst(self, size: int) -> None:
+        """Send ``size`` bytes to the leader at once. It may refuse them."""
+        if (leader := self.leader()) is not None:
+            for _ in range(size // WRITE_SIZE):
+                self._write(leader, next(self._numbers))
+
     def _size_for(self, compact: CompactSettings) -> int:
         snapshot_size = self.setup.state_mib * MIB + _REQUEST_IDS_SIZE
         return disk_size_needed(compact, entry_size=WRITE_SIZE, snapshot_size=snapshot_size, write_rate=WRITE_RATE)
@@ -173,8 +182,8 @@ class Service(SimulatedCluster):
         leader = self.leader()
         if leader is None or not self.is_writing:
             return
-        if reason := leader.running._disk.rejection_reason(leader.now()):
-            raise Violation("refused write", reason)
+        if shortage := leader.running.disk.cluster_shortage(leader.now()):
+            raise Violation("refused write", shortage.reason)
         if self._count_in_flight(leader) < _IN_FLIGHT_MAX:
             for _ in range(_BATCH_LENGTH):
                 self._write(leader, next(self._numbers))
@@ -308,7 +317,7 @@ class Objects(Service):
         value = Random(number).randbytes(WRITE_SIZE - _TRANSACTION_OVERHEAD)
 
         async def update(application: Application) -> None:
-            with contextlib.suppress(RequestTimeoutError):
+            with contextlib.suppress(RequestTimeoutError, DiskFullError):
                 await application.caller._apply(application.bank.update, ({key: value},), {})
 
         self._applications[leader.id].spawn(update)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -23,6 +24,7 @@ from simulator.disk_services import (
     StateInMemory,
     StateOnDisk,
 )
+from simulator.environment import Violation
 from simulator.peer import SimulatedPeer
 
 #: The time limit for each step of a story, in virtual seconds.
@@ -31,6 +33,13 @@ _STEP_S: Final = 400.0
 _LAG_MAX: Final = 4
 #: The number of disks that `Story.new_disks` replaces.
 _REPLACEMENT_COUNT: Final = 3
+#: The bytes that `Story.disks_fill` sends at once: twice what a leader may hold uncommitted.
+_BURST_SIZE: Final = 256 * MIB
+#: How often that story fills the disks.
+_FILL_COUNT: Final = 2
+#: The bytes of the reserve that ordinary updates must leave.
+_RESERVE_LEFT: Final = 16 * MIB
+_LARGE_DISK_SIZE: Final = 1024 * MIB
 
 
 @dataclass(frozen=True)
@@ -149,6 +158,55 @@ class Story:
         # `finish` writes the last interval.
         self._write(service.disk_size() / self._plan.setup.interval_size - 1)
 
+    def disks_fill(self) -> None:
+        """Other files take the space on all disks, or on the followers'. Bursts of writes go to changing leaders."""
+        service = self._service
+        random = Random(f"{service.seed} bursts")
+        self._write(self._plan.before)
+        service.is_writing = False
+        for _ in range(_FILL_COUNT):
+            service.run(self._plan.setup.snapshot_s + 10.0)
+            peers = self._peers()[random.choice((0, 0, 1)) :]
+            free_size = (random.randint(100, 250) + self._plan.setup.state_mib) * MIB
+            for peer in peers:
+                # Large disks have the full reserve.
+                peer.disk.foreign_size = _LARGE_DISK_SIZE
+                free, size = peer.disk.free_space("/")
+                peer.disk.capacity = size - _LARGE_DISK_SIZE - free + free_size
+            self._write_bursts(random)
+            for peer in service.alive:
+                peer.disk.capacity = 4 * service.disk_size()
+        service.run(10.0)
+        service.is_writing = True
+
+    def _write_bursts(self, random: Random) -> None:
+        """Watch the reserves until a peer frees space. From then on, a majority may outgrow the disk of the third."""
+        service = self._service
+        snapshots = [peer.log.snapshot.index for peer in service.alive]
+
+        def has_compacted() -> bool:
+            return snapshots != [peer.log.snapshot.index for peer in service.alive]
+
+        def is_over(end: float) -> bool:
+            for peer in service.alive:
+                free, _ = peer.disk.free_space("/")
+                if free < _RESERVE_LEFT:
+                    raise Violation("reserve used up", f"{peer.id} has {free / MIB:.0f} MiB left")
+            return service.now >= end or has_compacted()
+
+        for action in (self._burst, self._change_leader) * 3:
+            service.run_until(partial(is_over, service.now + random.uniform(1.0, 3.0)), _STEP_S, "the next burst")
+            if has_compacted():
+                return
+            action()
+
+    def _burst(self) -> None:
+        self._service.write_burst(_BURST_SIZE)
+
+    def _change_leader(self) -> None:
+        if (leader := self._service.leader()) is not None:
+            leader.call_soon(lambda: leader.running.transfer.begin(None, leader.now(), "a test", force=False))
+
     def _has_normal_logs(self) -> bool:
         setup = self._plan.setup
         size_max = setup.kept_mib * MIB + 1.5 * setup.interval_size + 2 * WRITE_RATE
@@ -196,4 +254,5 @@ STORIES: Final[dict[str, Callable[[Story], None]]] = {
     "new disks": Story.new_disks,
     "dead member": Story.dead_member,
     "replica returns": Story.replica_returns,
+    "disks fill": Story.disks_fill,
 }

@@ -140,6 +140,7 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     cluster = probes[-1]
     assert [peer.id for peer in cluster.up] == [peer.id for peer in cluster.peers] == ["1", "2", "3"]
     quiet: dict[str, Any] = {"diskFree": None, "recentSyncSeconds": None, "leaders": [], "followers": {}, "links": {}}
+    quiet["logDiskFree"] = None
     ordered = sorted(cluster.peers, key=lambda peer: not (peer.log and peer.log.is_leader))
     renamed = [
         replace(peer, id=name, status={**peer.status, **quiet}, log=peer.log and replace(peer.log, leader_id="leader"))
@@ -237,7 +238,7 @@ def test_remedies_fit_the_retention(healthy: Cluster, status: dict[str, Any], fo
 @pytest.mark.parametrize(("size_gib", "free_gib", "is_small"), [(20, 15, False), (19, 15, True), (90, 14, True)])
 def test_small_disk_is_reported_early(healthy: Cluster, size_gib: int, free_gib: int, is_small: bool) -> None:
     cluster = everywhere(healthy, discard=True, diskNeeded={"total": 20 << 30, "free": 15 << 30})
-    found = findings(cluster, "a", diskSize=size_gib << 30, diskFree=free_gib << 30)
+    found = findings(cluster, "a", logDiskSize=size_gib << 30, logDiskFree=free_gib << 30)
     assert [each.kind for each in found] == ["disk too small"] * is_small
     assert all("needs 20,480 MiB, and lacks at least 1,024 MiB" in each.message for each in found)
 

@@ -92,6 +92,34 @@ def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
         cluster.check_logs(last, writer.acknowledged)
 
 
+@pytest.mark.loop_file_system
+def test_data_directory_is_watched_if_the_log_is_elsewhere(tmp_path: Path) -> None:
+    with small_disk(tmp_path) as disk, ProcessCluster(tmp_path, 1) as cluster:
+        (tmp_path / "log").mkdir(mode=0o700)
+        (disk / "log").symlink_to(tmp_path / "log")
+        cluster.start()
+        client = cluster.client()
+        index = client.request_update(None, b"before")
+        assert f"MB are free at {disk}." in run_command("doctor", "-c", cluster.config).stdout.decode()
+        fill(disk, free_kib=6000)
+        assert f"KiB are free at {disk}," in refusal(client)
+        assert client.read_index() >= index
+
+
+@pytest.mark.loop_file_system
+def test_fast_writers_leave_the_reserve_of_equal_disks(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        disks = [stack.enter_context(mounted(tmp_path / f"data/{number}", size_mib=128)) for number in (1, 2, 3)]
+        cluster = stack.enter_context(ProcessCluster(tmp_path, 3))
+        cluster.start()
+        clients = [cluster.client() for _ in range(4)]
+        data = bytes(256 << 10)
+        futures = [client.submit_update(data) for _ in range(150) for client in clients]
+        assert {type(future.exception()) for future in futures} == {type(None), DiskFullError}
+        assert min(shutil.disk_usage(disk).free for disk in disks) > 2 << 20
+        assert clients[0].read_index()
+
+
 def test_deleting_data_frees_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting a part is enough, also after a restart. The disk is simulated, so that this needs no root."""
     disk_size, urls, value = 160 << 20, {"a": free_url()}, bytes(100_000)

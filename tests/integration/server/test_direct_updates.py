@@ -231,7 +231,6 @@ def test_declined_update_gets_a_new_id_if_its_own_is_too_old(leader: Leader, mon
 def fill_disk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(OS_FILE_SYSTEM), "free_space", lambda *_: (0, 2**40))
     engine = leader.peer._host.engine
-    engine._disk._grace_period_end = 0  # A new leader would first wait for the reports of its followers.
     wait_for(lambda: engine.clients.shortage, "the shortage")
 
 

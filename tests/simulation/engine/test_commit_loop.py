@@ -155,7 +155,7 @@ def test_call_with_a_long_message_id_is_dropped() -> None:
     "frames",
     [
         Protocols.REQUEST_VOTE.encode_request(constants.REQUEST_VOTE, SECRET, "2", 1, 1, 1),
-        Protocols.DISK_NOTICE.encode_request(constants.DISK_NOTICE, SECRET, "2"),
+        Protocols.DISK_NOTICE.encode_request(constants.DISK_NOTICE, SECRET, "2", 0),
         Protocols.CONFIG_UPDATE.encode_request(constants.CONFIG_UPDATE, SECRET, []),
     ],
     ids=["vote", "disk", "members"],

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, settled
+from support.virtual_cluster import Peer, VirtualCluster, settled, started
 from zmqraft.protocol import Protocols
 
 
@@ -82,3 +82,49 @@ def test_updates_require_majority_with_free_space() -> None:
     cluster.run(2.0)
     cluster.commit(b"two have space again")
     assert cluster.leader() is leader
+
+
+def test_new_leader_without_space_lets_clients_retry() -> None:
+    cluster, (_, short, _) = settled()
+    set_free_space([short], available=False)
+    cluster.run(1.0)
+    cluster.transfer(short.id)
+    cluster.run_until(lambda: short.role == "leader")
+    request_id = cluster.update(short.id, b"early")
+    cluster.run_until(lambda: short.role != "leader")
+    cluster.commit(b"later")
+    assert refusal(cluster, request_id) is None
+    assert b"early" not in cluster.leader().data
+
+
+def test_failing_handover_ends_in_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, (leader, *_) = settled()
+    monkeypatch.setattr(leader.running.transfer, "_is_ready", lambda _: False)
+    cluster.run(10.0)
+    set_free_space([leader], available=False)
+    cluster.run_until(lambda: leader.running.clients.shortage)
+    began_at, last = cluster.now, leader.log.last_index
+    assert "1 KiB is free" in refused(cluster)
+    assert cluster.now > began_at + 3
+    assert leader.log.last_index == last
+
+
+def test_leader_of_node_peers_refuses_at_once() -> None:
+    cluster, (leader, *_) = started(zmq_raft=True)
+    cluster.run(5.0)
+    set_free_space([leader], available=False)
+    cluster.run_until(lambda: leader.running.clients.shortage)
+    request_id = cluster.update(leader.id, b"refused")
+    cluster.run(0.05)
+    assert refusal(cluster, request_id)
+
+
+def test_update_beyond_the_room_is_refused_and_smaller_ones_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, (leader, *_) = settled()
+    monkeypatch.setattr(leader.running.disk, "room", lambda _: 1000)
+    cluster.run(1.0)
+    too_large, first, second = (cluster.update(leader.id, bytes(size)) for size in (1001, 100, 1000))
+    cluster.run_until(lambda: cluster.committed(first))
+    assert "with room for 1,000" in (refusal(cluster, too_large) or "")
+    assert cluster.result(second) is None
+    cluster.commit(bytes(1000))

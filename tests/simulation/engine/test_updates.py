@@ -315,6 +315,7 @@ def test_update_quota_per_client(
 ) -> None:
     """Half of the capacity is shared. Beyond that, each client may use an eighth of the total."""
     monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 1600)
+    cluster.run(1.0)  # The next disk check derives the limits from it.
     cluster.limits.uncommitted_count_max, cluster.limits.overload_count_min = count_max, count_max // 2
     leader, data = cluster.leader(), bytes(size)
     for _ in range(2):  # Committed updates release their quota.

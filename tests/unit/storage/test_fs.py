@@ -274,3 +274,17 @@ def test_macos_syncs_files_and_directories_fully(
         except OSError:
             calls.append("raised")
         assert calls == expected
+
+
+def test_each_write_is_charged_to_its_own_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SimulatedDisk()
+    free_mib = {"fast": 100, "large": 1000, "data": 100}
+    monkeypatch.setattr(disk, "disk_id", lambda path: path.split("/")[1])
+    monkeypatch.setattr(disk, "free_space", lambda path: (free_mib[disk.disk_id(path)] << 20, 1 << 40))
+    log = FileLog.open("/fast/log", "/large/snap", fs=disk)
+    log.disks.watch("/data")
+    assert log.shortage(900 << 20) is None
+    assert (log.spare_size() >> 20, log.snapshot_spare_size() >> 20) == (84, 984)
+    assert "free at /large," in (log.shortage(950 << 20) or "")
+    free_mib["data"] = 1
+    assert log.shortage() == "1,024 KiB are free at /data, and 65,536 KiB are needed to accept writes"

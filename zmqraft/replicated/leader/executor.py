@@ -162,6 +162,8 @@ class ExecutorHost(NamedTuple):
     shortage: Callable[[], Shortage | None]
     #: Returns the bytes that the leader's own disk can still take if it is low on space, or else infinity.
     spare_size: Callable[[], float]
+    #: Returns the bytes of uncommitted entries for which the disks have room.
+    pending_size_max: Callable[[], float] = lambda: math.inf
 
 
 class Executor:
@@ -260,7 +262,7 @@ class Executor:
             # The thread that updates `committed_cost` only wakes the executor if `is_paused` is set. So set the flag
             # before reading `committed_cost`, or a wakeup could be missed.
             self.is_paused = True
-            if self._proposed_cost - self.committed_cost > _UNCOMMITTED_SIZE_MAX:
+            if self._proposed_cost - self.committed_cost > min(_UNCOMMITTED_SIZE_MAX, self._host.pending_size_max()):
                 yield math.inf
                 continue
             self.is_paused = False
@@ -465,9 +467,9 @@ class Executor:
                         usage_max = _NEW_WORK_USAGE_MAX if adds_work else _COMMAND_USAGE_MAX
                         error = self._round.space_error(name, transaction, usage_max)
                     if error is not None:
-                        new_results = [refusal(error)]
-                        if not isinstance(error, QuotaExceededError):
-                            self._resume_at = services.now() + _SHORTAGE_PAUSE
+                        new_results = [self._refuse_for_space(error)]
+                        if new_results == [SKIPPED]:
+                            return results + [SKIPPED] * (len(batch) - len(results))
                     elif transaction:
                         self._round.add_transaction(transaction, record)
                         if key is not None:
@@ -476,6 +478,15 @@ class Executor:
                 results_size += sum(map(len, new_results))
                 calls = calls[len(new_results) :]
         return results
+
+    def _refuse_for_space(self, error: DiskFullError) -> bytes:
+        """Return the result of a call that does not fit: the error, or `SKIPPED` if another leader may accept it."""
+        if isinstance(error, QuotaExceededError):
+            return refusal(error)
+        self._resume_at = self._services.now() + _SHORTAGE_PAUSE
+        # The shortage may just have ended, with the leadership.
+        shortage = self._host.shortage()
+        return SKIPPED if shortage is None or shortage.awaits_successor else refusal(error)
 
     def _admit(
         self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes
@@ -539,7 +550,7 @@ class Executor:
         services = self._services
         if caller.role < KeyRole.ADMIN:
             return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to reset the cluster time"))
-        if (shortage := self._host.shortage()) is not None:
+        if (shortage := self._host.shortage()) is not None and not shortage.awaits_successor:
             return refusal(DiskFullError(f"the cluster time was not reset: {shortage.reason}"))
         now = services.now()
         self._round.read_clock(now)

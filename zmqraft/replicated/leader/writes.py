@@ -132,14 +132,15 @@ class Writes:
         """Handle a proposal that the log has refused, as during a leadership transfer or on a full disk.
 
         All later proposals were computed from the state after the refused one. So they are discarded too, and a new
-        executor runs their calls again. If the ``shortage`` does not even allow deletes, the calls are refused instead.
+        executor runs their calls again. If the ``shortage`` does not even allow deletes, and no other member may take
+        over, the calls are refused instead.
         """
         self._stop_executor()
         self._restart_at = self._leadership.services.now() + _RESTART_DELAY
         self.collect_appended()
         with self._lock:
             self._proposed.clear()
-        if shortage is not None and not shortage.allows_deletes:
+        if shortage is not None and not (shortage.allows_deletes or shortage.awaits_successor):
             error = DiskFullError(f"the leader refused the call: {shortage.reason}")
             response = Response(Status.REFUSED, refusal(error))
             for request in self._leadership.requests_at(self.queue.withdraw(keeps_accepted=True)):
@@ -159,6 +160,7 @@ class Writes:
             refill=partial(self._refill, generation),
             shortage=self._leadership.handle.disk_shortage,
             spare_size=self._leadership.handle.spare_size,
+            pending_size_max=self._leadership.handle.pending_size_max,
         )
         leadership = self._leadership
         executor = Executor(leadership.services, leadership.term, store, leadership.clock, host, leadership.members)

@@ -1,28 +1,44 @@
 """Free disk space across the cluster, which decides whether the leader accepts updates or transfers leadership.
 
-A follower that is low on space sends periodic notices to the leader. When the notices stop, the leader assumes that the
-follower has space again. Nothing is sent while all peers have enough space.
+A fast writer can use up the reserve between two periodic checks. So each peer knows its *room*: the bytes of entries
+that its disks can take. It checks again after appending a part of that, and the leader keeps only a part of it pending.
+
+A follower with little or no room sends periodic notices to the leader. When the notices stop, the leader assumes that
+the follower has space again. Nothing is sent while all peers have plenty.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
-from zmqraft.config.settings import CompactSettings, Settings
-from zmqraft.core.quorum import is_quorum
+from zmqraft.config.settings import CompactSettings, DataSettings, Settings
+from zmqraft.core.quorum import is_quorum, quorum_value
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
+from zmqraft.server.engine.clients.requests import Shortage
+from zmqraft.storage import FileLog, FileSystem
+from zmqraft.storage.fs.data_directory import directory_of
 
 logger = get_logger(__name__)
 
-#: Minimum interval between disk checks, in seconds. An idle peer does not wake up just for a check.
+#: Interval between periodic disk checks, in seconds. An idle peer does not wake up just for a check.
 _CHECK_INTERVAL = 0.1
-#: Interval between a follower's low-space notices, in seconds.
-_NOTICE_INTERVAL = 0.5
+#: A peer also checks whenever it has appended this fraction of its room.
+_CHECK_FRACTION = 0.25
+#: A follower sends notices while its room is below this many bytes. With more, a leader needs no lower limits.
+_NOTICE_ROOM = 512 << 20
+#: Minimum interval between a follower's notices while its room stays the same, in seconds.
+_NOTICE_INTERVAL = 0.4
+#: The election timeouts for which clients retry while a leader without space looks for a successor.
+_HANDOVER_TIMEOUT_COUNT = 4
+#: The least seconds for that search. A transfer may need a second attempt, or a state machine may be briefly behind.
+_HANDOVER_TIME_MIN = 4.0
 #: Lifetime of a notice, in seconds.
 _NOTICE_TTL = 1.5
 #: Seconds without a response before a peer is treated as unavailable.
@@ -75,12 +91,33 @@ def _files_size_max(log_size: float, entry_size: float, snapshot_size: int) -> i
     return math.ceil(log_size + overhead) + 2 * snapshot_size + _FILE_MARGIN
 
 
+def written_directories(fs: FileSystem, data: DataSettings) -> list[str]:
+    """Return the directories that a peer writes to. A state machine's files belong in the data directory."""
+    paths = [data.log_path, data.snapshot_path, data.raft_path]
+    if fs.kind(str(data.state_path)) is not None:  # Only a peer that broadcasts has this file.
+        paths.append(data.state_path)
+    return sorted({fs.absolute(data.directory), *(directory_of(fs, path) for path in paths)})
+
+
+class _Notice(NamedTuple):
+    room: int
+    expires_at: float
+
+
 class DiskMonitor:
     """One peer's view of the free disk space in the cluster. Times are in seconds."""
 
-    def __init__(self, raft: Raft, log: LogBase, settings: Settings) -> None:
+    def __init__(self, raft: Raft, log: LogBase, settings: Settings, is_zmqraft: Callable[[str], bool | None]) -> None:
         self._raft = raft
         self._log = log
+        # Other logs do not know their room.
+        self._file_log = log if isinstance(log, FileLog) else None
+        if self._file_log is not None:
+            disks = self._file_log.disks
+            for directory in written_directories(disks.fs, settings.data):
+                with contextlib.suppress(FileNotFoundError):  # With custom storage, a directory may be unused.
+                    disks.watch(directory)
+        self._is_zmqraft = is_zmqraft
         self._secret = settings.secret
         self._compact = settings.data.compact
         # What the settings needed when the current shortage began, in bytes.
@@ -88,16 +125,21 @@ class DiskMonitor:
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
-        #: During a shortage, the bytes that are left for writes that free space: deletes and snapshots. Otherwise
-        #: infinity.
+        #: During a shortage, the bytes that are left for entries that delete data. Otherwise infinity.
         self.spare_size = math.inf
+        #: The same for a snapshot, which may be on another disk.
+        self.snapshot_spare_size = math.inf
+        self._own_room = math.inf
         self._check_at = -math.inf
-        # For each other peer that is low on space: when its last notice expires.
-        self._low_until: dict[str, float] = {}
+        # The `FileLog.appended_size` at which the next check is due.
+        self._check_size = math.inf
+        self._notices: dict[str, _Notice] = {}
+        # Since when this peer has had both its current leader and its shortage.
+        self._short_since = -math.inf
         # The (leader id, term) at the last `tick`.
         self._leader: tuple[str | None, int] = (None, 0)
         self._notice_at = -math.inf
-        # The end of a new leader's grace period, during which it only collects its followers' notices.
+        # The end of a new leader's grace period, during which its followers' notices may not have arrived.
         self._grace_period_end = -math.inf
 
     def tick(self, now: float) -> None:
@@ -106,19 +148,43 @@ class DiskMonitor:
         if leader != self._leader:
             self._leader = leader
             self._notice_at = now
+            self._short_since = now
             self._grace_period_end = now + self._grace_period
 
+    @property
+    def unchecked_size(self) -> float:
+        """The bytes that may be appended before the next `check`. The commit loop appends no more than that."""
+        return math.inf if self._file_log is None else self._check_size - self._file_log.appended_size
+
     def check(self, now: float, snapshot_size: int) -> None:
-        """Check the free space, reserving ``snapshot_size`` bytes, unless the last check was very recent.
+        """Check the free space, reserving ``snapshot_size`` bytes, unless little has happened since the last check.
 
         Raises:
             StorageError: The free space cannot be determined.
         """
-        self._expire_notices(now)
-        if now >= self._check_at:
-            self._check_at = now + _CHECK_INTERVAL
-            self._set_shortage(self._log.shortage(snapshot_size))
-            self.spare_size = math.inf if self.shortage is None else self._log.spare_size()
+        self._notices = {peer_id: notice for peer_id, notice in self._notices.items() if now < notice.expires_at}
+        if now < self._check_at and self.unchecked_size >= 0:
+            return
+        self._check_at = now + _CHECK_INTERVAL
+        if self.shortage is None:
+            self._short_since = now
+        self._set_shortage(self._log.shortage(snapshot_size))
+        is_short = self.shortage is not None
+        self.spare_size = self._log.spare_size() if is_short else math.inf
+        self.snapshot_spare_size = self._log.snapshot_spare_size() if is_short else math.inf
+        self._update_room(now)
+
+    def _update_room(self, now: float) -> None:
+        room = math.inf
+        self._check_size = math.inf
+        if self.shortage is not None:
+            room = 0
+        elif self._file_log is not None:
+            room = self._file_log.disks.room
+            self._check_size = self._file_log.appended_size + _CHECK_FRACTION * room
+        if room != self._own_room:
+            self._notice_at = now
+        self._own_room = room
 
     def estimate(self, log_size: int) -> dict[str, int]:
         """Return the bytes that the settings need in ``total``, and how many of those must still be ``free``."""
@@ -148,53 +214,71 @@ class DiskMonitor:
     @property
     def is_low(self) -> bool:
         """Whether any peer is low on space, or was until recently."""
-        return self.shortage is not None or bool(self._low_until)
+        return self.shortage is not None or bool(self._notices and self._low_peers())
 
     def next_notice(self, now: float) -> tuple[str, list[bytes]] | None:
-        """Return the leader's id and a notice for it, if this follower is low on space and a notice is due."""
+        """Return the leader's id and a notice for it, if this follower has little room and a notice is due."""
         leader_id = self._raft.leader_id
         is_follower = leader_id not in (None, self._raft.id)
-        if not is_follower or self.shortage is None or now < self._notice_at:
+        if not is_follower or self._own_room >= _NOTICE_ROOM or now < self._notice_at:
+            return None
+        if self.shortage is None and self._is_zmqraft(str(leader_id)) is False:
             return None
         self._notice_at = now + _NOTICE_INTERVAL
-        return str(leader_id), Protocols.DISK_NOTICE.encode_request(constants.DISK_NOTICE, self._secret, self._raft.id)
+        room = math.ceil(self._own_room)
+        frames = Protocols.DISK_NOTICE.encode_request(constants.DISK_NOTICE, self._secret, self._raft.id, room)
+        return str(leader_id), frames
 
     def receive_notice(self, frames: Sequence[bytes], now: float) -> None:
-        """Record that another peer is low on space. Raise RemoteProtocolError if the notice is malformed."""
-        _, _, peer_id = Protocols.DISK_NOTICE.decode_request(frames)
+        """Record the room of another peer. Raise RemoteProtocolError if the notice is malformed."""
+        _, _, peer_id, room = Protocols.DISK_NOTICE.decode_request(frames)
         if peer_id in self._raft.configuration:
-            self._low_until[peer_id] = now + _NOTICE_TTL
+            self._notices[peer_id] = _Notice(room, now + _NOTICE_TTL)
 
-    def rejection_reason(self, now: float) -> str | None:
-        """Return why the leader must reject updates, or None if both it and a quorum have enough space."""
-        if now < self._grace_period_end:
-            return None
+    def room(self, now: float) -> float:
+        """Return the room that both this peer and, if it leads, a quorum have."""
+        if not self._notices or not self._raft.is_leader:
+            return self._own_room
+        voters = self._raft.configuration.voters
+        peers = self._responsive_peers(now)
+        if not is_quorum(peers, voters):
+            return self._own_room
+        rooms = {peer_id: self._notices[peer_id].room if peer_id in self._notices else math.inf for peer_id in peers}
+        return min(self._own_room, quorum_value(rooms, voters))
+
+    def cluster_shortage(self, now: float) -> Shortage | None:
+        """Return why the leader must accept no updates, or None if both it and a quorum have enough space."""
+        allows_deletes = self.spare_size > 0
         if self.shortage is not None:
-            return f"the disk of peer {self._raft.id} is nearly full: {self.shortage}"
-        low = self._low_peers(now)
-        if not low or is_quorum(self._peers_with_space(now), self._raft.configuration.voters):
+            reason = f"the disk of peer {self._raft.id} is nearly full: {self.shortage}"
+            return Shortage(reason, allows_deletes, awaits_successor=self._may_find_successor(now))
+        if self.room(now) > 0:
             return None
-        return f"no quorum has free disk space; the disk is nearly full on {', '.join(sorted(low))}"
+        reason = f"no quorum has free disk space; the disk is nearly full on {', '.join(sorted(self._low_peers()))}"
+        return Shortage(reason, allows_deletes)
 
     def successors(self, now: float) -> set[str]:
         """Return the peers that could take over if this leader is low on space. Empty unless a quorum has space."""
         if self.shortage is None or now < self._grace_period_end:
             return set()
-        peers = self._peers_with_space(now)
+        return self._other_quorum_with_space(now)
+
+    def _may_find_successor(self, now: float) -> bool:
+        if now >= self._short_since + max(_HANDOVER_TIMEOUT_COUNT * self._grace_period, _HANDOVER_TIME_MIN):
+            return False
+        return any(self._is_zmqraft(peer_id) is not False for peer_id in self._other_quorum_with_space(now))
+
+    def _other_quorum_with_space(self, now: float) -> set[str]:
+        """Return the other responsive peers that have not reported a shortage, or none unless they are a quorum."""
+        peers = self._responsive_peers(now) - self._low_peers() - {self._raft.id}
         return peers if is_quorum(peers, self._raft.configuration.voters) else set()
 
-    def _expire_notices(self, now: float) -> None:
-        self._low_until = {peer_id: expires_at for peer_id, expires_at in self._low_until.items() if now < expires_at}
+    def _low_peers(self) -> set[str]:
+        """Return the other peers that have recently reported a shortage."""
+        return {peer_id for peer_id, notice in self._notices.items() if not notice.room}
 
-    def _low_peers(self, now: float) -> set[str]:
-        """Return the other peers that have recently reported low space."""
-        self._expire_notices(now)
-        return set(self._low_until)
-
-    def _peers_with_space(self, now: float) -> set[str]:
-        """Return the responsive peers that have not reported low space."""
-        cutoff = now - _CONTACT_TIMEOUT
+    def _responsive_peers(self, now: float) -> set[str]:
+        """Return this leader, and the peers that have recently responded or have had no time to."""
+        cutoff = -math.inf if now < self._grace_period_end else now - _CONTACT_TIMEOUT
         peers = {peer_id for peer_id, progress in self._raft.progress.items() if progress.last_contact >= cutoff}
-        if self.shortage is None:
-            peers.add(self._raft.id)
-        return peers - self._low_peers(now)
+        return peers | {self._raft.id}

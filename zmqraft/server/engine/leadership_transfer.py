@@ -146,11 +146,10 @@ class LeadershipTransfer:
                 return None
         return "; ".join(problems)
 
-    def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
+    def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> None:
         """Transfer leadership to the most up-to-date peer in ``peer_ids``, which must all have free disk space.
 
-        Returns whether any peer is eligible. A peer whose state machine is behind is not eligible, because it would
-        transfer leadership back.
+        A peer whose state machine is behind is not eligible, because it would transfer leadership back.
         """
         raft = self._raft
         members = dict(self._raft.configuration.peers)
@@ -165,7 +164,6 @@ class LeadershipTransfer:
             self._disk_retry_at = now + _DISK_RETRY_INTERVAL
             _, target_id = max(eligible)
             self.begin(target_id, now, f"the disk of {raft.id} is nearly full", force=False)
-        return bool(eligible)
 
     def successor_for_stall(self, now: float) -> str | None:
         """Return a member that can take over from this leader, whose state machine is stalled, if an attempt is due.

@@ -33,7 +33,8 @@ _GAUGES: Final = (
     ("request_ids", "Number of request ids retained for deduplication.", "requestIds"),
     ("log_bytes", "Total size of the log entries that are still readable.", "logSize"),
     ("compaction_failing", "Whether log compaction keeps failing, or can never run.", "compactionFailing"),
-    ("disk_free_bytes", "Free space on the disk that holds the log.", "diskFree"),
+    ("disk_free_bytes", "Free space on the fullest disk that the peer writes to.", "diskFree"),
+    ("log_disk_free_bytes", "Free space on the disk that holds the log.", "logDiskFree"),
     ("last_scrub_timestamp_seconds", "Unix time at which the last scrub finished.", "scrubbedAt"),
     ("damaged_files", "Number of files in which a scrub has found damage.", "damagedFiles"),
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import math
+from collections.abc import Hashable
 from pathlib import PurePath
 from typing import Final
 
@@ -23,6 +24,11 @@ _RESERVE_DIVISOR: Final = 8
 _RESERVE_INODES: Final = 64
 #: Deletes and snapshots may use the reserves, because they lead to free space. They must leave this fraction of each.
 _FLOOR: Final = 0.25
+#: The fraction of the space above the reserve that counts as room. The rest is for the writes before the next check.
+_ROOM_ABOVE_RESERVE: Final = 0.75
+#: The fraction of the reserve that counts as room. Without it, writes would stop just short of the reserve, and never
+#: cause the shortage that makes a peer compact its log or hand over leadership.
+_ROOM_IN_RESERVE: Final = 0.25
 
 
 def sync_if_permitted(fs: FileSystem, directory: str) -> None:
@@ -107,8 +113,10 @@ class DiskSpace:
 
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
-        self._path = path
+        self.path = path
         self._is_low = False
+        #: The bytes of new entries that the disk could take at the last call of `shortage`. 0 during a shortage.
+        self.room = math.inf
 
     def shortage(self, snapshot_size: int = 0) -> str | None:
         """Check whether there are enough free bytes and inodes to accept writes.
@@ -130,10 +138,14 @@ class DiskSpace:
         required_inodes = int(_RESERVE_INODES * factor)
         self._is_low = free < required or inodes < required_inodes
         if not self._is_low:
+            self.room = _ROOM_ABOVE_RESERVE * (free - reserve - snapshot_size) + _ROOM_IN_RESERVE * reserve
+            # Some network file systems report no size at all.
+            self.room = self.room or math.inf
             return None
+        self.room = 0
         if inodes < required_inodes:
-            return f"{inodes} inodes are free at {self._path}, and {required_inodes} are needed; delete unrelated files"
-        text = f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"
+            return f"{inodes} inodes are free at {self.path}, and {required_inodes} are needed; delete unrelated files"
+        text = f"{free >> 10:,} KiB are free at {self.path}, and {required >> 10:,} KiB are needed to accept writes"
         if snapshot_size:
             text += f", including {snapshot_size >> 10:,} KiB for a snapshot"
         return text
@@ -151,7 +163,46 @@ class DiskSpace:
 
     def _measure(self) -> tuple[int, int, float]:
         """Return the free bytes, the reserve in bytes, and the free inodes."""
-        free, size = self._fs.free_space(self._path)
-        inodes = self._fs.free_inodes(self._path)
+        free, size = self._fs.free_space(self.path)
+        inodes = self._fs.free_inodes(self.path)
         reserve = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
         return free, reserve, math.inf if inodes is None else inodes
+
+
+class Disks:
+    """The disks that a peer writes to. Each is monitored once, however many of the peer's directories it holds.
+
+    Every method raises OSError if a disk cannot be queried.
+    """
+
+    def __init__(self, fs: FileSystem, log_path: str, snapshot_path: str | PurePath) -> None:
+        self.fs = fs
+        self._spaces: dict[Hashable, DiskSpace] = {}
+        self.of_log = self.watch(log_path)
+        self.of_snapshot = self.watch(directory_of(fs, snapshot_path))
+
+    def watch(self, directory: str) -> DiskSpace:
+        """Monitor the disk of a directory, and return it."""
+        return self._spaces.setdefault(self.fs.disk_id(directory), DiskSpace(self.fs, directory))
+
+    def shortage(self, snapshot_size: int) -> str | None:
+        """Describe each disk that is short, or return None. See `DiskSpace.shortage`."""
+        shortages = [disk.shortage(snapshot_size if disk is self.of_snapshot else 0) for disk in self._spaces.values()]
+        return "; ".join(filter(None, shortages)) or None
+
+    @property
+    def room(self) -> float:
+        """The least `DiskSpace.room`. Every disk counts, because a state machine may store each entry again."""
+        return min(disk.room for disk in self._spaces.values())
+
+    def status(self) -> dict[str, object]:
+        """Return the fields of a peer's status that describe the fullest disk, and the disk of the log."""
+        sizes = {disk.path: self.fs.free_space(disk.path) for disk in self._spaces.values()}
+        free, path = min((free, path) for path, (free, _) in sizes.items())
+        log_free, log_size = sizes[self.of_log.path]
+        return {"diskFree": free, "diskPath": path, "logDiskFree": log_free, "logDiskSize": log_size}
+
+
+def directory_of(fs: FileSystem, path: str | PurePath) -> str:
+    """Return the directory that holds a file, or the target of a link."""
+    return str(PurePath(fs.resolve(path)).parent)

@@ -13,7 +13,7 @@ import socket
 import stat
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
@@ -132,6 +132,10 @@ class FileSystem(ABC):
     @abstractmethod
     def free_space(self, path: str) -> tuple[int, int]:
         """Return ``(free, total)`` in bytes for the disk that holds ``path``."""
+
+    def disk_id(self, path: str) -> Hashable:
+        """Return a value that is equal for paths that share their free space."""
+        return None
 
     def free_inodes(self, path: str) -> int | None:
         """Return how many more files fit on the disk that holds ``path``, or None if there is no limit."""
@@ -359,6 +363,10 @@ class OsFileSystem(FileSystem):
     def free_space(self, path: str) -> tuple[int, int]:
         status = os.statvfs(path)
         return status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
+
+    def disk_id(self, path: str) -> Hashable:
+        # A directory with a project quota reports that quota as the size of its disk.
+        return Path(path).stat().st_dev, os.statvfs(path).f_blocks
 
     def free_inodes(self, path: str) -> int | None:
         status = os.statvfs(path)

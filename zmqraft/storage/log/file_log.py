@@ -44,7 +44,7 @@ from zmqraft.constants import (
 )
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch
-from zmqraft.storage.fs.data_directory import DiskSpace
+from zmqraft.storage.fs.data_directory import Disks
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, OsFileSystem
 from zmqraft.storage.fs.rotation import rotated_paths, try_remove
@@ -134,10 +134,14 @@ class FileLog(IndexedLog):
         snapshot: SnapshotBase,
         snapshots: LogSnapshots,
         limits: _FileLimits,
+        disks: Disks,
     ) -> None:
         super().__init__(f"the log {directory.path}", contents, snapshot, contents.last_index)
         self._directory = directory
-        self._space = DiskSpace(directory.fs, directory.path)
+        #: The disks that `shortage` checks.
+        self.disks = disks
+        #: The bytes of all entries that were appended since the log was opened.
+        self.appended_size = 0
         self._files = contents.files
         # A file that must take no more entries although it is not full, so that a compaction can delete it.
         self._file_to_end: IndexFile | None = None
@@ -252,11 +256,12 @@ class FileLog(IndexedLog):
             newest = contents.files[-1]
             # Allocate a quarter step now. `preallocate` adds more later.
             newest.fill(newest.data_size + allocation_size // 4)
+            disks = Disks(fs, directory.path, snapshot_path)
             stack.pop_all()
         first = contents.files[0]
         capacity = log_capacity(first.first_index, first.capacity, capacity)
         limits = _FileLimits(capacity, data_size_max, open_files_max, tail_cache_size_max, allocation_size)
-        return cls(directory, contents, snapshot, snapshots, limits)
+        return cls(directory, contents, snapshot, snapshots, limits, disks)
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -343,6 +348,7 @@ class FileLog(IndexedLog):
         """Make written entries readable."""
         self._indexes.add(batch, runs)
         self._tail.append(batch)
+        self.appended_size += batch.size
         # Updated last, so that readers never see a partial append.
         self._last_index = batch.last_index
 
@@ -634,12 +640,13 @@ class FileLog(IndexedLog):
             newest = self._files[-1]
             # Also checked here, so that an idle peer detects a deleted log.
             newest.check_in_place()
-            shortage = self._space.shortage(snapshot_size)
+            shortage = self.disks.shortage(snapshot_size)
+            own_disk = self.disks.of_log
             # A compaction cannot delete the newest file. To free that file's space, a new file must be started early.
             self._file_to_free = None
-            is_worth_freeing = shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE
+            is_worth_freeing = not own_disk.room and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE
             # `spare_size` is about free disk space, and unrelated to the spare file.
-            if is_worth_freeing and self._space.spare_size():
+            if is_worth_freeing and own_disk.spare_size():
                 self._file_to_free = newest
                 # zmq-raft cannot read past a file that ends before its capacity. So the file normally ends only once a
                 # compaction has reached it; see `_release_newest`. But with a lowered size limit, this log has such
@@ -650,7 +657,11 @@ class FileLog(IndexedLog):
 
     def spare_size(self) -> float:
         with self.writing("check free space"):
-            return self._space.spare_size()
+            return self.disks.of_log.spare_size()
+
+    def snapshot_spare_size(self) -> float:
+        with self.writing("check free space"):
+            return self.disks.of_snapshot.spare_size()
 
     # --- compaction -----------------------------------------------------------------------------------------------
 

@@ -34,6 +34,7 @@ from zmqraft.replicated.messages import (
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.replicated.store.view import QueryView
+from zmqraft.server.host.interface import Shortage
 
 
 class Account(Replicated):
@@ -181,15 +182,16 @@ def test_expired_batch_is_skipped_unless_it_has_already_run(leader: Leader, acco
     assert account.balance == 1
 
 
-def test_pauses_while_too_much_is_uncommitted() -> None:
+@pytest.mark.parametrize(("room", "count"), [(math.inf, 257), (1 << 20, 17), (0, 1)])
+def test_pauses_while_too_much_is_uncommitted(room: float, count: int) -> None:
     leader, proposals = Leader(Account()), list[Proposal]()
-    host = ExecutorHost(proposals.append, lambda _: False, leader.shortage, leader.spare_size)
+    host = ExecutorHost(proposals.append, lambda _: False, leader.shortage, leader.spare_size, lambda: room)
     executor = Executor(leader.services, 1, leader.store, leader.clock, host, ["a"])
     steps = executor.steps()
     for _ in range(300):
         executor.inbox.append(PendingRequest(OpenSession(), WRITER, None, print, 0))
         wake_at = next(steps)
-    assert (wake_at, executor.is_paused, len(proposals)) == (math.inf, True, 257)
+    assert (wake_at, executor.is_paused, len(proposals)) == (math.inf, True, count)
     executor.committed_cost += proposals[0].cost
     next(steps)
     assert not executor.inbox
@@ -528,6 +530,18 @@ def test_state_only_shrinks_while_disk_is_nearly_full() -> None:
     leader.disk_shortage = None
     leader.pass_time(1)
     assert len(account.fired) == 2
+
+
+def test_calls_are_skipped_while_a_member_with_space_may_take_over() -> None:
+    class HandingOver(Leader):
+        def shortage(self) -> Shortage:
+            return Shortage("1 KiB is free", allows_deletes=True, awaits_successor=True)
+
+    leader = HandingOver(store := KeyValue())
+    _, session_id = leader.request(OpenSession())
+    calls = [leader.invocation(store.put, "key", 1), leader.invocation(store.delete, "other")]
+    assert leader.request(Commands(session_id, 1, None, calls)) == (Status.OK, [SKIPPED, SKIPPED])
+    assert store.get("key") is None
 
 
 def test_reset_time_preserves_delays_and_ages() -> None:

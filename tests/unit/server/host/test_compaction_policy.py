@@ -19,7 +19,8 @@ def policy_of(applied: int, waiting_index: int = 0, **engine_state: Any) -> Comp
     log = Mock(last_index=applied, prune_index=0, snapshot=Mock(index=0, size=0), request_index=Mock(packed_size=0))
     log.size_between = lambda first, last: last - first + 1
     log.shortage.return_value = None
-    engine = Mock(log=log, last_applied=applied, spare_size=math.inf, is_exclusive=False, is_receiving_snapshot=False)
+    engine = Mock(log=log, last_applied=applied, is_exclusive=False, is_receiving_snapshot=False)
+    engine.disk.snapshot_spare_size = math.inf
     engine.settings.id = "a"
     engine.settings.data.compact = CompactSettings(after_bytes=100, keep_bytes=50)
     engine.raft.configuration.urls = ["a", "b", "c"]
@@ -35,7 +36,7 @@ def policy_of(applied: int, waiting_index: int = 0, **engine_state: Any) -> Comp
     ("applied", "engine_state", "state", "is_failure"),
     [
         (149, {}, SnapshotState.RETAINED, None),
-        (149, {"spare_size": 0}, SnapshotState.RETAINED, True),
+        (149, {"disk.snapshot_spare_size": 0}, SnapshotState.RETAINED, True),
         (150, {}, SnapshotState.READY, None),
         (150, NODE_MEMBER, SnapshotState.BLOCKED, False),
         (150, NODE_MEMBER | {"log.prune_index": 100}, SnapshotState.READY, None),
