@@ -179,7 +179,7 @@ def _small_files(directory: Path) -> Samples:
     yield "digest of authorized keys", auth.Access.digest(authorized)
 
     (owned := directory / "owned").mkdir()
-    with owner.Candidate("a", owned, app.catalog()).owning(None):
+    with owner.Candidate("a", "tcp://a:1", owned, app.catalog()).owning(None):
         for path in owned.iterdir():
             yield path.name, {key: type(value).__name__ for key, value in json.loads(path.read_bytes()).items()}
 

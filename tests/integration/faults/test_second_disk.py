@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import SteadyCluster, admitted, cluster_settings
 from support.logs import compact_to, fill
 from support.loop_file_system import bound, mounted
+from support.process import run_python
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.cli.keys import create_key
 from zmqraft.config.settings import Settings
@@ -26,7 +27,7 @@ from zmqraft.server.offline.recover import Recovery, recover_offline
 from zmqraft.server.offline.restore import RestoredData, SnapshotHead, restore_offline
 from zmqraft.server.runtime.parts import RESTORING, open_log, open_persistence
 from zmqraft.storage import SnapshotFile
-from zmqraft.storage.recovery.verification import verify
+from zmqraft.storage.recovery.verification import Severity, verify
 
 #: The names in a data directory, and their settings.
 SETTINGS = {"log": "data.log", "snap": "data.snapshot", "raft.pers": "data.raft", "state.pers": "data.state"}
@@ -296,10 +297,8 @@ def test_resync_advice_covers_second_disk(log_elsewhere: Settings, disk: Path) -
         build_peer(log_elsewhere)
 
 
-@pytest.mark.quick
 def test_verification_says_that_log_may_be_elsewhere(log_elsewhere: Settings) -> None:
-    (finding,) = [finding for report in verify(str(log_elsewhere.data.directory)) for finding in report.findings]
-    assert "data.log" in finding.text
+    assert b"If you have changed data.log" in run_command("data", "verify", log_elsewhere.data.directory).stderr
 
 
 @pytest.mark.quick
@@ -314,3 +313,44 @@ def test_unusable_path_may_be_missing_volume(
     monkeypatch.setattr(os, "mkdir", deny)
     with pytest.raises(ConfigurationError, match=r"data\.log.*disk is mounted"):
         build_peer(log_elsewhere)
+
+
+# --- tools ------------------------------------------------------------------------------------------------------------
+
+
+def placed(tmp_path: Path, **paths: str) -> Settings:
+    """Return the settings of a single member, with other paths in ``data``."""
+    (settings,) = cluster_settings(tmp_path, 1, index_file_capacity=CAPACITY)
+    return replace(settings, data=replace(settings.data, **paths))
+
+
+@pytest.mark.parametrize("place", ["../disk/log", "mounted/log"])
+def test_log_of_a_running_peer_does_not_open(tmp_path: Path, place: str) -> None:
+    settings = placed(tmp_path, log=place)
+    paths = (str(settings.data.log_path), str(settings.data.snapshot_path))
+    code = f"from zmqraft.server import FileLog; FileLog.open(*{paths}).close()"
+    with build_peer(settings):
+        assert "is in use by another process" in run_python(code, tmp_path).stderr
+    assert run_python(code, tmp_path).returncode == 0
+
+
+@pytest.mark.quick("log")
+@pytest.mark.parametrize("name", ["log", "snapshot", "raft"])
+def test_verify_reads_data_that_a_setting_puts_elsewhere(tmp_path: Path, disk: Path, name: str) -> None:
+    settings = placed(tmp_path, **{name: str(disk / "data")})
+    with build_peer(settings, state_machine=lambda _: Counter()) as peer:
+        peer.apply(b"x", timeout=WAIT_TIMEOUT_S)
+    reports = verify(settings.data.directory)
+    assert {report.severity for report in reports} == {None}
+    assert any(report.path.startswith(str(disk)) for report in reports)
+    if name != "snapshot":
+        shutil.rmtree(disk)
+        assert Severity.BAD in {report.severity for report in verify(settings.data.directory)}
+
+
+@pytest.mark.quick
+def test_restart_needs_no_faccessat2(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Old container profiles deny that system call, which only a check of the effective ids uses."""
+    monkeypatch.setattr(os, "access", lambda *_, effective_ids=False: not effective_ids)
+    monkeypatch.setattr(os, "supports_effective_ids", {os.access})
+    build_peer(settings).close()

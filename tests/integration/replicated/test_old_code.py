@@ -86,7 +86,7 @@ def test_redefined_class_is_refused(tmp_path: Path) -> None:
 @pytest.mark.quick
 def test_killed_owner_is_not_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "owner.json").write_text('{"pid": 1, "created": 0, "code": {}}')
-    Candidate("a", tmp_path, catalog_of(counter_class(APP)())).check_owner()
+    Candidate("a", "tcp://a:1", tmp_path, catalog_of(counter_class(APP)())).check_owner()
     assert "other code" not in caplog.text
 
 

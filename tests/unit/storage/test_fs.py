@@ -24,8 +24,8 @@ FS = OS_FILE_SYSTEM
 #: only for PurePath, and datetime only to format a given time.
 ALLOWED = {
     "__future__", "abc", "array", "base64", "bisect", "collections", "contextlib", "copy", "dataclasses", "datetime",
-    "enum", "errno", "hashlib", "itertools", "logging", "math", "msgpack", "operator", "pathlib", "re", "struct",
-    "sys", "threading", "types", "typing", "weakref",
+    "enum", "errno", "hashlib", "itertools", "json", "logging", "math", "msgpack", "operator", "pathlib", "re",
+    "struct", "sys", "threading", "types", "typing", "weakref",
 }  # fmt: skip
 
 

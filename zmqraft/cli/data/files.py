@@ -19,6 +19,7 @@ from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.fs.token_file import corruption_detail
 from zmqraft.storage.recovery.data_files import (
+    DataPaths,
     FileInfo,
     PathKind,
     data_files,
@@ -96,7 +97,7 @@ def inspect(path: str, as_json: bool) -> int:
     if kind is PathKind.DATA:
         summaries.append({"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)})
     if log_files:
-        log_path = path if kind is PathKind.LOG else f"{path}/log"
+        log_path = path if kind is PathKind.LOG else DataPaths.of(OS_FILE_SYSTEM, path).log
         summaries.append(_log_record(log_path, log_files))
     output = Output()
     for record in (*summaries, *files):
@@ -184,6 +185,11 @@ def verify(path: str, as_json: bool) -> int:
             values = "".join(f", {name} {value}" for name, value in report.values.items())
             output.line(f"{report.path}: ok: {report.kind.value}{values}")
     corrupt = [report.path for report in reports if report.severity is Severity.BAD]
+    if corrupt and (missing := _missing_paths(path)):
+        notice(
+            f"missing: {', '.join(missing)}. Check that all disks are mounted. If you have changed data.log, "
+            "data.snapshot or data.raft, start the peer once, so that this command finds the files"
+        )
     if corrupt:
         notice(
             f"corrupt: {', '.join(corrupt)}; restart the peer, which repairs corrupt entries from the other members. "
@@ -192,6 +198,14 @@ def verify(path: str, as_json: bool) -> int:
     if os.path.isdir(path) and os.stat(path).st_mode & stat.S_IROTH:
         notice(f"{path} is world-readable; run: chmod go-rwx {path}")
     return 1 if corrupt else 0
+
+
+def _missing_paths(path: str) -> list[str]:
+    """Return the essential files that a data directory lacks."""
+    if detect_kind(OS_FILE_SYSTEM, path) is not PathKind.DATA:
+        return []
+    paths = DataPaths.of(OS_FILE_SYSTEM, path)
+    return [each for each in (paths.log, paths.snapshot, paths.raft) if not os.path.exists(each)]
 
 
 def _verify_backup(path: str, as_json: bool) -> int:

@@ -221,6 +221,10 @@ class LeaderSearch:
         """Whether any peer of the client's cluster responded to its latest probe in this search."""
         return any(self._responded.values())
 
+    def has_responded(self, peer_id: str) -> bool:
+        """Return whether a peer has responded to its last probe."""
+        return self._responded.get(self._url_by_id.get(peer_id, ""), False)
+
     def explain(self) -> str | None:
         """Describe why the search has not succeeded: no leader, or the connection problems, if known."""
         if not self._has_responses:

@@ -26,7 +26,9 @@ from typing import Any, Final
 from zmqraft._logging import get_logger
 from zmqraft._process import call_after_fork
 from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.url import split_key
 from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.server.runtime.parts import describe_holder
 
 with contextlib.suppress(ImportError):
     import fcntl
@@ -47,8 +49,9 @@ call_after_fork(_local_owners.clear)
 class Candidate:
     """A peer that either owns a data directory, or is a standby worker that may take it over."""
 
-    def __init__(self, peer_id: str, directory: Path, catalog: Catalog) -> None:
+    def __init__(self, peer_id: str, url: str, directory: Path, catalog: Catalog) -> None:
         self._peer_id = peer_id
+        self._address, _ = split_key(url)
         self._path = Path(os.path.realpath(directory), _FILE_NAME)
         self._classes: dict[str, type] = {path: type(each) for path, each in catalog.instances.items()}
         self._digests = {path: code_digest(cls) for path, cls in self._classes.items()}
@@ -65,7 +68,12 @@ class Candidate:
             self._path.unlink(missing_ok=True)
             file = resources.enter_context(self._path.open("wb", buffering=0))
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            description = {"pid": os.getpid(), "created": self._created_at, "code": self._digests}
+            description = {
+                "pid": os.getpid(),
+                "address": self._address,
+                "created": self._created_at,
+                "code": self._digests,
+            }
             file.write(json.dumps(description).encode())
         try:
             with resources, inner or contextlib.nullcontext():
@@ -100,14 +108,33 @@ class Candidate:
             self._warned_at = time.monotonic()
             logger.warning("%s: %s", self._peer_id, warning)
 
+    def describe_owner(self) -> str:
+        """Say who holds the data directory, because that may be a peer of another cluster."""
+        directory = str(self._path.parent)
+        holder = describe_holder(directory)
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            owner = self._read_owner()
+            holder = f"process {owner['pid']}, whose peer is at {owner['address']},"
+        return (
+            f"This is a standby worker, because {holder} holds the data directory {directory}. If that process "
+            "belongs to another cluster, give each cluster its own data directory"
+        )
+
+    def _read_owner(self) -> Any:
+        """Return the description of the running owner. Raise OSError or ValueError if there is none."""
+        with self._path.open("rb") as file:
+            # Read first: an owner writes only after locking, so the test below cannot keep it from locking.
+            owner = json.load(file)
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return owner
+        raise ProcessLookupError("the file is not locked, so the process that wrote it is dead")
+
     def _describe_difference(self) -> str | None:
         """Return a warning if a running owner has other code, or None."""
         try:
-            with self._path.open("rb") as file:
-                owner = json.load(file)
-                with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    return None  # The file was not locked, so the process that wrote it is dead.
+            owner = self._read_owner()
             pid = owner["pid"]
             is_older = owner["created"] < self._created_at
             digests = dict(owner["code"])

@@ -54,7 +54,8 @@ def lock_outside_data(data: DataSettings) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for name, path in _paths(data).items():
             target = OS_FILE_SYSTEM.resolve(path)
-            if Path(os.path.realpath(target)).is_relative_to(directory):
+            # `FileLog.open` looks for a lock only beside the log, and on its parent.
+            if os.path.dirname(os.path.realpath(target)) == directory:
                 continue
             try:
                 # A lock on the target itself would be lost when the target is replaced.
@@ -93,7 +94,9 @@ def _check_replaceable(data: DataSettings, name: str, path: Path) -> None:
             subdirectory = f"{data.log}/log"
             remedy = f"move the log's files, if any, into {path}/log, and set data.log to {subdirectory!r}"
         raise ConfigurationError(f"{path} is a mount point, so the peer could not replace it later; {remedy}")
-    if not os.access(path.parent, os.W_OK | os.X_OK, effective_ids=os.access in os.supports_effective_ids):
+    # Effective ids need the system call faccessat2, which old container profiles deny.
+    has_other_ids = (os.geteuid(), os.getegid()) != (os.getuid(), os.getgid())
+    if not os.access(path.parent, os.W_OK | os.X_OK, effective_ids=has_other_ids):
         raise ConfigurationError(
             f"this user cannot create files in {path.parent}, so the peer could not replace {path} later; make that "
             f"directory writable, or move {path.name} into one that is, and update data.{name} or its link"

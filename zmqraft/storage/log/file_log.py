@@ -232,7 +232,8 @@ class FileLog(IndexedLog):
                 f"the index file capacity must be a power of two up to {INDEX_FILE_CAPACITY_MAX}, not {capacity}"
             )
         # Opening runs crash recovery, which would destroy the in-flight entries of a running peer.
-        if fs.is_locked_by_another(str(PurePath(path).parent)):
+        # A peer locks its data directory, and a log that is elsewhere.
+        if any(map(fs.is_locked_by_another, (str(PurePath(path).parent), f"{fs.resolve(path)}.lock"))):
             raise ConfigurationError(f"the log {path} is in use by another process; stop it, or open a copy")
         directory = LogDirectory(fs, fs.resolve(path))
         snapshots = LogSnapshots(fs, snapshot_path, old_snapshots_max)

@@ -7,6 +7,7 @@ Weaker evidence would let a destroyed backup pass for a torn state file. Nothing
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Iterator
 from enum import Enum
 from pathlib import PurePath
@@ -27,6 +28,8 @@ from zmqraft.storage.state.records import TornRecord
 _LOG: Final = "log"
 _SNAPSHOT: Final = "snap"
 _STATES: Final = ("raft.pers", "state.pers")
+#: A JSON file with the `DataPaths` of the last start, unless those are the defaults.
+_PATHS: Final = "paths.json"
 
 #: The header of an index file or a snapshot consists of segments, each named by a *token* of 4 bytes; see
 #: ``fs/token_file.py``. This maps the first token of a header to the token that ends the header.
@@ -58,6 +61,33 @@ class FileInfo(NamedTuple):
     error: CorruptionError | None = None
 
 
+class DataPaths(NamedTuple):
+    """Where a peer keeps its files. The tools get only the data directory, but the settings can name other paths."""
+
+    log: str = _LOG
+    snapshot: str = _SNAPSHOT
+    raft: str = _STATES[0]
+    state: str = _STATES[1]
+
+    @classmethod
+    def of(cls, fs: FileSystem, directory: str) -> DataPaths:
+        """Return the paths with which the peer of a data directory has last started."""
+        paths = cls()
+        with contextlib.suppress(OSError, ValueError, TypeError), fs.open_scoped(f"{directory}/{_PATHS}") as handle:
+            paths = cls(**json.loads(fs.pread(handle, fs.size(handle), 0)))
+        return cls(*(str(PurePath(directory, str(path))) for path in paths))
+
+    def record(self, fs: FileSystem, directory: str) -> None:
+        """Store these paths, which are absolute or relative to a data directory. A peer can run without that."""
+        path = f"{directory}/{_PATHS}"
+        with contextlib.suppress(OSError):
+            if self == DataPaths():
+                fs.unlink(path)
+                return
+            with fs.open_scoped(path, write=True, truncate=True) as handle:
+                fs.pwrite(handle, json.dumps(self._asdict()).encode(), 0)
+
+
 def detect_kind(fs: FileSystem, path: str) -> PathKind:
     """Identify a path, or raise StorageError if it is unreadable or holds no peer data."""
     with wrap_os_errors(f"read {path}"):
@@ -72,7 +102,7 @@ def detect_kind(fs: FileSystem, path: str) -> PathKind:
 
 
 def _kind_of_directory(fs: FileSystem, path: str) -> PathKind:
-    has_files = any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES))
+    has_files = any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES, _PATHS))
     if has_files or LogDirectory(fs, f"{path}/{_LOG}").index_files():
         return PathKind.DATA
     if LogDirectory(fs, path).index_files():
@@ -110,12 +140,13 @@ def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
     if kind is PathKind.LOG:
         yield from _index_files(fs, path)
     elif kind is PathKind.DATA:
-        if fs.kind(f"{path}/{_SNAPSHOT}") == "file":
-            yield DataFile(PathKind.SNAPSHOT, f"{path}/{_SNAPSHOT}")
-        yield from _index_files(fs, f"{path}/{_LOG}")
-        for name in _STATES:
-            if fs.kind(f"{path}/{name}") == "file":
-                yield DataFile(PathKind.STATE, f"{path}/{name}")
+        paths = DataPaths.of(fs, path)
+        if fs.kind(paths.snapshot) == "file":
+            yield DataFile(PathKind.SNAPSHOT, paths.snapshot)
+        yield from _index_files(fs, paths.log)
+        for state_path in (paths.raft, paths.state):
+            if fs.kind(state_path) == "file":
+                yield DataFile(PathKind.STATE, state_path)
     else:
         yield DataFile(kind, path)
 

@@ -33,7 +33,7 @@ from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
 from zmqraft.storage.log.torn_tail import Findings, check_end, rebuild_offsets
 from zmqraft.storage.memory import MemorySnapshot
-from zmqraft.storage.recovery.data_files import PathKind, data_files, detect_kind
+from zmqraft.storage.recovery.data_files import DataPaths, PathKind, data_files, detect_kind
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import lost_term_error, read_state_file
@@ -42,7 +42,7 @@ from zmqraft.storage.state.records import StateRecord, TornRecord
 #: Maximum number of verification passes. A running peer's writes can cause transient findings.
 _ATTEMPTS: Final = 3
 #: With the default settings, every name in a data directory begins with one of these prefixes.
-_STANDARD_NAMES: Final = ("log", "snap", "raft.pers", "state.pers", "compact", "owner", "moved", "lost+found")
+_STANDARD_NAMES: Final = ("log", "snap", "raft.pers", "state.pers", "compact", "owner", "moved", "paths", "lost+found")
 
 
 class Severity(Enum):
@@ -150,7 +150,9 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
             report, snapshot = _verify_snapshot(fs, file.path)
             reports.append(report)
     state = _RaftState()
-    state_reports = [_verify_state(fs, file.path, state) for file in files if file.kind is PathKind.STATE]
+    paths = DataPaths.of(fs, path)
+    state_paths = [file.path for file in files if file.kind is PathKind.STATE]
+    state_reports = [_verify_state(fs, each, state if each == paths.raft else None) for each in state_paths]
     index_files = [(file.first_index, file.path) for file in files if file.first_index is not None]
     collector = _Collector(file for _, file in index_files)
     collector.follows_zmq_raft = state.is_from_zmq_raft
@@ -160,7 +162,7 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
         # starts with an empty snapshot.
         if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
-        log_path = path if kind is PathKind.LOG else f"{path}/log"
+        log_path = path if kind is PathKind.LOG else paths.log
         _verify_log(fs, log_path, index_files, snapshot, collector)
         reports += collector.reports.values()
     if snapshot is not None:
@@ -186,22 +188,20 @@ def _compare_state_and_log(
     fs: FileSystem, path: str, state: _RaftState, log: _Collector, reports: list[FileReport]
 ) -> None:
     """Report a log that is missing although the state file has records, or a state file that is behind the log."""
+    paths = DataPaths.of(fs, path)
     has_other_names = any(not name.startswith(_STANDARD_NAMES) for name in fs.listdir(path))
     # The settings can give the log and the state file other names, in which case they only seem to be missing.
-    if has_other_names and (fs.kind(f"{path}/log") is None or fs.kind(f"{path}/raft.pers") is None):
+    if has_other_names and (fs.kind(paths.log) is None or fs.kind(paths.raft) is None):
         report = FileReport(PathKind.DATA, path)
         report.add(FileProblem(Severity.UNKNOWN, "no log or no raft.pers; if it has another name, verify that, too"))
         reports.append(report)
-    elif state.has_records and not log.has_files and not _is_log_being_replaced(fs, path):
-        report = FileReport(PathKind.LOG, f"{path}/log")
-        text = (
-            "the log is missing, although this peer has been a cluster member. If data.log names another path, ignore "
-            "this, and verify that path"
-        )
+    elif state.has_records and not log.has_files and not LogDirectory(fs, fs.resolve(paths.log)).is_being_replaced():
+        report = FileReport(PathKind.LOG, paths.log)
+        text = "the log is missing, although this peer has been a cluster member"
         report.add(FileProblem(Severity.BAD, text))
         reports.append(report)
     elif state.term < log.last_term and not state.is_from_zmq_raft:
-        state_path = f"{path}/raft.pers"
+        state_path = paths.raft
         state_report = next((report for report in reports if report.path == state_path), None)
         if state_report is None:
             state_report = FileReport(PathKind.STATE, state_path)
@@ -224,8 +224,8 @@ def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFil
     return report, snapshot
 
 
-def _verify_state(fs: FileSystem, path: str, state: _RaftState) -> FileReport:
-    """Verify a state file. If it is ``raft.pers``, also copy its values into ``state``."""
+def _verify_state(fs: FileSystem, path: str, state: _RaftState | None) -> FileReport:
+    """Verify a state file, and copy its values into ``state``, if given."""
     report = FileReport(PathKind.STATE, path)
     with report.record_errors():
         size, content = read_state_file(fs, path)
@@ -237,7 +237,7 @@ def _verify_state(fs: FileSystem, path: str, state: _RaftState) -> FileReport:
                 text += f" ({item.reason}); the next start ignores them"
                 report.add(FileProblem(Severity.TORN, text, item.offset))
         records = [item for item in content if isinstance(item, StateRecord)]
-        if PurePath(path).name.startswith("raft."):
+        if state is not None:
             _collect_state(records, state)
         unverified = [record.offset for record in records if not record.has_checksum]
         report.values = {"records": len(records), "fileSize": size}
@@ -320,10 +320,6 @@ def repair_tail(file: IndexFile) -> list[str]:
         check_end(file, snapshot_index=0, findings=collector, is_newest=True)
     findings = collector.reports[file.path].findings
     return [finding.text for finding in findings if finding.severity is Severity.TORN]
-
-
-def _is_log_being_replaced(fs: FileSystem, data_directory: str) -> bool:
-    return LogDirectory(fs, fs.resolve(f"{data_directory}/log")).is_being_replaced()
 
 
 def _verify_log(

@@ -12,6 +12,6 @@ from zmqraft.replicated.node.owner import Candidate
 
 def test_holds_resource_while_owning(tmp_path: Path) -> None:
     resource = BytesIO()
-    with Candidate("a", tmp_path, catalog_of(KeyValue())).owning(resource):
+    with Candidate("a", "tcp://a:1", tmp_path, catalog_of(KeyValue())).owning(resource):
         assert not resource.closed
     assert resource.closed
