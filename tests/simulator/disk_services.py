@@ -128,7 +128,8 @@ class Service(SimulatedCluster):
 
     def add(self, peer_id: str, members: Any) -> SimulatedPeer:
         peer = super().add(peer_id, members)
-        peer.settings = replace(peer.settings, data=DataSettings("/data", compact=self._compact_settings()))
+        data = DataSettings("/data", compact=self._compact_settings())
+        peer.settings = replace(peer.settings, data=data, max_log_entry_data_size=16 * MIB)
         peer.disk.capacity = self.disk_size()
         # All receivers share a sender's bandwidth.
         for sender_id in self.peers:

@@ -120,6 +120,20 @@ def test_fast_writers_leave_the_reserve_of_equal_disks(tmp_path: Path) -> None:
         assert clients[0].read_index()
 
 
+@pytest.mark.loop_file_system
+def test_leader_without_room_for_a_large_update_hands_over(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        disks = {each: stack.enter_context(mounted(tmp_path / "data" / each, size_mib=128)) for each in "123"}
+        cluster = stack.enter_context(ProcessCluster(tmp_path, 3))
+        cluster.start()
+        client = cluster.client()
+        leader_id = str(client.request_config().leader_id)
+        fill(disks[leader_id], free_kib=17_000)
+        with cluster.peer_client(leader_id) as leader:
+            wait_for(lambda: not leader.request_config().is_leader, "the handover")
+        assert client.request_update(None, bytes(8_000_000))
+
+
 def test_deleting_data_frees_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting a part is enough, also after a restart. The disk is simulated, so that this needs no root."""
     disk_size, urls, value = 160 << 20, {"a": free_url()}, bytes(100_000)

@@ -343,6 +343,8 @@ def test_verify_reads_data_that_a_setting_puts_elsewhere(tmp_path: Path, disk: P
     reports = verify(settings.data.directory)
     assert {report.severity for report in reports} == {None}
     assert any(report.path.startswith(str(disk)) for report in reports)
+    copy = shutil.copytree(settings.data.directory, tmp_path / "copy")
+    assert all(report.path.startswith(str(copy)) for report in verify(copy))
     if name != "snapshot":
         shutil.rmtree(disk)
         assert Severity.BAD in {report.severity for report in verify(settings.data.directory)}

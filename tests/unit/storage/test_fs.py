@@ -131,6 +131,19 @@ def test_free_space_threshold_has_hysteresis() -> None:
     assert results[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to accept writes"
 
 
+@pytest.mark.parametrize("update_mib", [10, 16, 100])
+def test_disk_without_room_for_the_largest_update_is_short(update_mib: int) -> None:
+    disk = SimulatedDisk()
+    for free_mib in range(64, 200):
+        disk.free_size = free_mib << 20
+        space = DiskSpace(disk, "/data")
+        if space.shortage(update_size=update_mib << 20) is None:
+            assert space.room >= update_mib << 20
+        else:
+            assert update_mib == 100
+            assert free_mib < 176
+
+
 def test_shortage_leaves_spare_space_for_deletes_and_a_snapshot() -> None:
     disk = SimulatedDisk()
     space, disk.free_size = DiskSpace(disk, "/data"), 100 << 20

@@ -114,6 +114,7 @@ class DiskMonitor:
         self._file_log = log if isinstance(log, FileLog) else None
         if self._file_log is not None:
             disks = self._file_log.disks
+            disks.update_size = settings.max_log_entry_data_size
             for directory in written_directories(disks.fs, settings.data):
                 with contextlib.suppress(FileNotFoundError):  # With custom storage, a directory may be unused.
                     disks.watch(directory)

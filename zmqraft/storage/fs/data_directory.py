@@ -103,6 +103,10 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
     return cleanup
 
 
+def _reserve(disk_size: int) -> int:
+    return min(_RESERVE_MAX, disk_size // _RESERVE_DIVISOR)
+
+
 class DiskSpace:
     """Monitors the free space of a disk.
 
@@ -118,13 +122,15 @@ class DiskSpace:
         #: The bytes of new entries that the disk could take at the last call of `shortage`. 0 during a shortage.
         self.room = math.inf
 
-    def shortage(self, snapshot_size: int = 0) -> str | None:
+    def shortage(self, snapshot_size: int = 0, update_size: int = 0) -> str | None:
         """Check whether there are enough free bytes and inodes to accept writes.
 
         A shortage ends only when 25% more than the reserve is free, to prevent flapping.
 
         Args:
             snapshot_size: The bytes that must stay free for the next snapshot, in addition to the reserve.
+            update_size: The bytes of the largest update. A disk without room for it is short, because a refused update
+                uses no space, and so would never cause a compaction or a handover.
 
         Returns:
             A description of the shortage, or None if there is enough space.
@@ -132,9 +138,13 @@ class DiskSpace:
         Raises:
             OSError: The disk cannot be queried.
         """
-        free, reserve, inodes = self._measure()
+        free, size, inodes = self._measure()
+        reserve = _reserve(size)
+        # On a small disk, the limit may be far above what anyone writes.
+        update_size = min(update_size, size // _RESERVE_DIVISOR)
+        update_margin = max(update_size - _ROOM_IN_RESERVE * reserve, 0) / _ROOM_ABOVE_RESERVE
         factor = 1.25 if self._is_low else 1
-        required = int(reserve * factor) + snapshot_size
+        required = int(reserve * factor) + math.ceil(update_margin) + snapshot_size
         required_inodes = int(_RESERVE_INODES * factor)
         self._is_low = free < required or inodes < required_inodes
         if not self._is_low:
@@ -156,17 +166,16 @@ class DiskSpace:
         Raises:
             OSError: The disk cannot be queried.
         """
-        free, reserve, inodes = self._measure()
+        free, size, inodes = self._measure()
         if inodes < _RESERVE_INODES * _FLOOR:
             return 0
-        return max(free - int(reserve * _FLOOR), 0)
+        return max(free - int(_reserve(size) * _FLOOR), 0)
 
     def _measure(self) -> tuple[int, int, float]:
-        """Return the free bytes, the reserve in bytes, and the free inodes."""
+        """Return the free bytes, the size in bytes, and the free inodes."""
         free, size = self._fs.free_space(self.path)
         inodes = self._fs.free_inodes(self.path)
-        reserve = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
-        return free, reserve, math.inf if inodes is None else inodes
+        return free, size, math.inf if inodes is None else inodes
 
 
 class Disks:
@@ -177,6 +186,8 @@ class Disks:
 
     def __init__(self, fs: FileSystem, log_path: str, snapshot_path: str | PurePath) -> None:
         self.fs = fs
+        #: The bytes of the largest update that the peer accepts.
+        self.update_size = 0
         self._spaces: dict[Hashable, DiskSpace] = {}
         self.of_log = self.watch(log_path)
         self.of_snapshot = self.watch(directory_of(fs, snapshot_path))
@@ -187,7 +198,10 @@ class Disks:
 
     def shortage(self, snapshot_size: int) -> str | None:
         """Describe each disk that is short, or return None. See `DiskSpace.shortage`."""
-        shortages = [disk.shortage(snapshot_size if disk is self.of_snapshot else 0) for disk in self._spaces.values()]
+        shortages = [
+            disk.shortage(snapshot_size if disk is self.of_snapshot else 0, self.update_size)
+            for disk in self._spaces.values()
+        ]
         return "; ".join(filter(None, shortages)) or None
 
     @property

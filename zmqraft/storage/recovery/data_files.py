@@ -71,10 +71,16 @@ class DataPaths(NamedTuple):
 
     @classmethod
     def of(cls, fs: FileSystem, directory: str) -> DataPaths:
-        """Return the paths with which the peer of a data directory has last started."""
+        """Return the paths with which the peer of a data directory has last started, or the defaults in a copy."""
         paths = cls()
-        with contextlib.suppress(OSError, ValueError, TypeError), fs.open_scoped(f"{directory}/{_PATHS}") as handle:
-            paths = cls(**json.loads(fs.pread(handle, fs.size(handle), 0)))
+        with (
+            contextlib.suppress(OSError, ValueError, TypeError, KeyError),
+            fs.open_scoped(f"{directory}/{_PATHS}") as handle,
+        ):
+            record = json.loads(fs.pread(handle, fs.size(handle), 0))
+            # The paths in a copy of the directory lead to the original's files.
+            if fs.is_at(handle, record["file"]):
+                paths = cls(**record["paths"])
         return cls(*(str(PurePath(directory, str(path))) for path in paths))
 
     def record(self, fs: FileSystem, directory: str) -> None:
@@ -84,8 +90,9 @@ class DataPaths(NamedTuple):
             if self == DataPaths():
                 fs.unlink(path)
                 return
+            record = {"file": fs.absolute(path), "paths": self._asdict()}
             with fs.open_scoped(path, write=True, truncate=True) as handle:
-                fs.pwrite(handle, json.dumps(self._asdict()).encode(), 0)
+                fs.pwrite(handle, json.dumps(record).encode(), 0)
 
 
 def detect_kind(fs: FileSystem, path: str) -> PathKind:
