@@ -154,7 +154,7 @@ class _DictStore(dict[str, bytes], SnapshotStore):
 def _small_files(directory: Path) -> Samples:
     yield "cluster id", admission._cluster_id({"b": "02" * 8, "a": "01" * 8})
     settings = parts.peer_settings("a", {"a": files.URL}, directory, secret="s", keys=None, bind=None, pub=None)
-    yield "marker of a move", parts.move_marker(settings, {"a": (files.URL, "tcp://10.0.0.2:8047")}).name
+    yield "marker of a move", parts._marker(settings, [("a", (files.URL, "tcp://10.0.0.2:8047"))]).name
     yield "marker of a restore", parts.RESTORING
     yield "suffixes of unfinished files", [NEXT_SUFFIX, TEMPORARY_SUFFIX, _RECEIVED_SUFFIX]
     yield "snapshot to install", settings.data.compact.install

@@ -21,12 +21,13 @@ from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_se
 from support.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
-from zmqraft.config.settings import PeerAddress
+from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.probe import probe_cluster
+from zmqraft.server.offline.move import move_offline
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import PeerResponse, query_peers
 
@@ -79,6 +80,32 @@ def test_copy_of_unlisted_peer_does_not_start(tmp_path: Path, has_keys: bool) ->
     elsewhere = PeerAddress("1", with_key(free_url(), split_key(first.url)[1]))
     with pytest.raises(ConfigurationError, match="restore --copy"):
         build_peer(replace(unlisted, peers=(elsewhere,)))
+
+
+@pytest.mark.parametrize("is_replica", [False, True])
+def test_peer_that_stays_confirms_the_move_of_another(tmp_path: Path, is_replica: bool) -> None:
+    """Only after the confirmation does it connect to the new address, and never with another key."""
+    keys = tmp_path / "keys"
+    create_key(keys / "2", "reader" if is_replica else "peer")
+    first, second = cluster_settings(tmp_path, 2, keys=keys)
+    if is_replica:
+        first, second = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in (first, second))
+    with SteadyCluster([first, second]) as cluster:
+        wait_for(lambda: cluster.peers["2"].engine._persistence.peers, "the stored members")
+
+    def listing(url: str) -> Settings:
+        return replace(second, peers=(PeerAddress("1", url), *second.peers[1:]))
+
+    def link_url(settings: Settings) -> str:
+        with contextlib.closing(build_peer(settings)) as peer:
+            return peer.settings.link_urls(peer.engine.link_urls)["1"]
+
+    moved = with_key(free_url(), split_key(first.url)[1])
+    assert link_url(listing(moved)) == first.url
+    assert not move_offline(listing(with_key(moved, "0" * 64)), lambda _: None)
+    assert move_offline(listing(moved), lambda _: None)
+    assert link_url(listing(moved)) == moved
+    assert link_url(listing(with_key(free_url(), split_key(first.url)[1]))) == first.url
 
 
 def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaft) -> None:

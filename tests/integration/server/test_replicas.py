@@ -16,7 +16,7 @@ from support.local_cluster import SECRET, RawClient, SteadyCluster, admitted, cl
 from zmqraft import KeyValue, Peer, constants
 from zmqraft.api import StateMachineBase
 from zmqraft.cli.keys import create_key
-from zmqraft.config.settings import Settings
+from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import AccessDeniedError, ConfigurationError, RequestError
 from zmqraft.protocol import LogEntry, Protocols
 from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys
@@ -173,3 +173,18 @@ def test_replicates_objects_with_the_key_of_a_reader(tmp_path: Path) -> None:
         assert replica.ready
         with pytest.raises(AccessDeniedError):
             replica.apply(stores["b"].put, "color", "blue")
+
+
+def test_replica_that_has_caught_up_distrusts_spares_after_a_restart(tmp_path: Path) -> None:
+    member, replica = with_spare(tmp_path, "reader")
+    other = PeerAddress("3", with_key(free_url(), key_of_peer(tmp_path / "keys" / "3").public))
+    replica = replace(replica, spares=(*replica.spares, other))
+
+    def searched_ids() -> set[str]:
+        with contextlib.closing(build_peer(replica)) as peer:
+            return set(peer.engine.link_urls)
+
+    assert searched_ids() == {"1", "3"}
+    with running([member, replica], is_plain=True) as (_, _, peer):
+        wait_for(lambda: "has_caught_up" in (peer.engine._persistence.admission or ""), "the record")
+    assert searched_ids() == {"1"}

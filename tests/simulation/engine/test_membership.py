@@ -754,6 +754,46 @@ class TestExpectedMembers:
         assert leader.running.dropped["malformed message"] == 1
 
 
+class TestFormerMembers:
+    @staticmethod
+    def with_former_member(*, knows_removal: bool) -> tuple[VirtualCluster, Peer, Peer]:
+        """Return a cluster, its leader, and a stopped peer that has missed many entries since its removal."""
+        cluster = with_learners(3)
+        cluster.commit(b"first")
+        leader = cluster.leader()
+        former = others(cluster, leader)[0]
+        if not knows_removal:
+            cluster.crash(former.id)
+        cluster.change({*"123"} - {former.id})
+        cluster.run(20.0)
+        if knows_removal:
+            cluster.crash(former.id)
+        for _ in range(20):
+            cluster.commit(bytes(100_000))
+        return cluster, leader, former
+
+    @pytest.mark.parametrize("knows_removal", [True, False])
+    def test_is_added_once_it_has_caught_up(self, knows_removal: bool) -> None:
+        cluster, leader, former = self.with_former_member(knows_removal=knows_removal)
+        members = leader.members
+        last_index = leader.log.last_index
+        cluster.start(former.id)
+        cluster.request_change(leader.id, "123", expected=members)
+        cluster.run_until(lambda: leader.members != members, 5.0)
+        assert former.log.last_index >= last_index
+        check_same(cluster, "123")
+
+    def test_that_cannot_catch_up_changes_nothing(self) -> None:
+        cluster, leader, former = self.with_former_member(knows_removal=True)
+        members = leader.members
+        former.send = lambda actions: None
+        cluster.start(former.id)
+        request_id = cluster.request_change(leader.id, "123", expected=members)
+        cluster.run(10.0)
+        assert f"{former.id} was a member before" in str(cluster.change_result(request_id))
+        assert leader.members == members
+
+
 class TestPresumedMembers:
     """Which listed peers get the peer role. `test_missed_changes.py` uses real keys."""
 

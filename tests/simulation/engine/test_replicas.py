@@ -388,6 +388,48 @@ class TestFollowing:
         assert replica.members == "56"
 
 
+class TestSlowLinks:
+    @staticmethod
+    def limit_link(cluster: VirtualCluster, replica: Peer, bytes_per_second: float) -> None:
+        """Queue all responses to a replica behind each other."""
+        deliver_reply = cluster._deliver_reply
+        busy_until = cluster.now
+
+        def transmit(source: str, target: str, identity: int, frames: list[bytes]) -> None:
+            nonlocal busy_until
+            arrival = cluster.now
+            if target == replica.id:
+                busy_until = max(busy_until, cluster.now) + sum(map(len, frames)) / bytes_per_second
+                arrival = busy_until
+            cluster.call_at(arrival, lambda: deliver_reply(source, target, identity, frames))
+
+        cluster._deliver_reply = transmit
+
+    def test_burst_is_downloaded_once(self) -> None:
+        """Each entry takes longer than a feed lasts without a renewal."""
+        cluster, leader, replica = following()
+        self.limit_link(cluster, replica, 20_000)
+        cluster.sent.clear()
+        for _ in range(3):
+            cluster.commit(bytes(100_000))
+            cluster.run(0.03)
+        cluster.run(4.5)
+        assert leader.running.clients.feeds.by_identity
+        cluster.run_until(lambda: replica.data == leader.data, 12.0)
+        assert not requests(cluster, replica, constants.REQUEST_ENTRIES)
+
+    def test_replica_that_falls_behind_says_so(self) -> None:
+        cluster, leader, replica = following()
+        self.limit_link(cluster, replica, 10_000)
+        for _ in range(100):
+            cluster.commit(bytes(2000))
+            cluster.run(0.1)
+        assert status(replica)["lagEntries"] is None
+        assert "its link is too slow" in status(replica)["problem"]
+        assert replica.running.raft.known_leader_id == leader.id
+        cluster.run_until(lambda: status(replica)["problem"] is None, 15.0)
+
+
 class TestProblems:
     def test_replica_that_is_cut_off_has_no_leader(self) -> None:
         cluster, leader, replica = following()
@@ -518,6 +560,21 @@ class TestMembership:
         cluster.run(2.0)
         assert not replica.running.raft.is_admitted
         assert replica.running.status(cluster.now)["admission"] is None
+
+    def test_wiped_former_member_seeks_no_admission(self) -> None:
+        """Its copy passes through the configuration that has added it, but its key may no longer poll."""
+        cluster, leader, replica = following(peer_msg_data_size=64)
+        for members in ("1234", "123"):
+            cluster.change(members)
+            for _ in range(20):
+                cluster.commit(bytes(100_000))
+        cluster.crash(replica.id)
+        replica.wipe()
+        cluster.run(20.0)
+        cluster.sent.clear()
+        cluster.start(replica.id)
+        cluster.run_until(lambda: replica.data == leader.data, 5.0)
+        assert not any(Poller.is_response(frames[0]) for _, _, frames in cluster.sent)
 
     def test_wiped_member_is_no_replica(self) -> None:
         cluster, _, replica = following()

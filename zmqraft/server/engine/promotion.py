@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import contextlib
 
-from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
+from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.server.engine.clients.config_updates import ChangeRejectedError, ConfigChange, build_joint_config
+from zmqraft.server.engine.peers.addresses import AddressBook
 from zmqraft.server.engine.peers.identities import Identities, Rejection
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, PollResponse
 
@@ -39,30 +40,24 @@ def _is_ready(peer_id: str, report: PollResponse) -> bool:
 class Promotion:
     """The leader's decisions on when to add learners. Times are in seconds."""
 
-    def __init__(self, raft: Raft, settings: Settings, identities: Identities, poller: Poller) -> None:
+    def __init__(self, raft: Raft, addresses: AddressBook, identities: Identities, poller: Poller) -> None:
         self._raft = raft
-        self._listed = dict(settings.peer_urls)
+        self._addresses = addresses
         self._identities = identities
         self._poller = poller
         # The operator's change that waits for its new peers.
         self._change: ClusterConfiguration | None = None
-        # The bytes downloaded by each new peer.
-        self._copied: dict[str, int] = {}
+        # The downloaded bytes and the last index of each new peer.
+        self._copied: dict[str, tuple[int, int]] = {}
         # The time at which `_copied` last changed.
         self._progress_at = 0.0
 
     def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
         """Return the URLs of the peers that the peer list or ``change`` would add, by id."""
-        listed = self.listed_non_members()
+        listed = self._addresses.listed_non_members()
         if change is None:
             return listed
         return listed | self._awaited_peers(change, now)
-
-    def listed_non_members(self) -> dict[str, str]:
-        """Return the URLs of the peers in the peer list that are not members and were never removed, by id."""
-        raft = self._raft
-        known = {raft.id, *raft.configuration.urls, *raft.removed}
-        return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
 
     def _awaited_peers(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
         """Return the URLs of the peers that a change must wait for: new peers, and members that may not be admitted."""
@@ -80,6 +75,19 @@ class Promotion:
                 awaited[peer_id] = url
         return awaited
 
+    def _former_members_behind(self, awaited: dict[str, str], now: float) -> set[str]:
+        """Return the new peers that are admitted, but have not caught up. A former member stays admitted forever."""
+        behind = set()
+        for peer_id, report in self._poller.recent(now).items():
+            is_new = peer_id in awaited and peer_id not in self._raft.configuration
+            # zmq-raft does not report whether it has caught up.
+            if is_new and report.is_zmqraft and report.record.is_admitted and not _is_ready(peer_id, report):
+                behind.add(peer_id)
+                if peer_id in report.configuration:
+                    # It has missed its removal, and does not copy the log while it considers itself a member.
+                    self._raft.notify_removed(peer_id, awaited[peer_id], now)
+        return behind
+
     def next_change(self, now: float) -> ClusterConfiguration | None:
         """Return the joint configuration that adds the listed learners that have caught up, or None."""
         raft = self._raft
@@ -89,7 +97,7 @@ class Promotion:
             return None
         ready = {id for id, report in self._poller.recent(now).items() if _is_ready(id, report)}
         change = None
-        for peer_id, url in self.listed_non_members().items():
+        for peer_id, url in self._addresses.listed_non_members().items():
             if peer_id in ready:
                 base = change or raft.configuration
                 peers = [*base.peers, (peer_id, url)]
@@ -108,8 +116,11 @@ class Promotion:
         raft = self._raft
         change = request.configuration
         reports = self._poller.recent(now)
+        awaited = self._awaited_peers(change, now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
-        missing = self._awaited_peers(change, now).keys() - admitted
+        behind = self._former_members_behind(awaited, now) if request.requires_admission else set()
+        admitted -= behind
+        missing = awaited.keys() - admitted
         if not missing:
             return True
         mismatched = [peer_id for peer_id in self._identities.mismatched_peers(now) if peer_id in missing]
@@ -117,7 +128,8 @@ class Promotion:
             raise ChangeRejectedError("Error", self._identities.explain_mismatch(mismatched))
         # Progress means that a missing peer has copied more bytes. A peer that has caught up does not count, although
         # it keeps copying new writes. Something else blocks its admission, possibly this very change.
-        copied = {id: report.copied_size for id, report in reports.items() if id in missing and not report.is_caught_up}
+        copying = {id: report for id, report in reports.items() if id in missing and not report.is_caught_up}
+        copied = {id: (report.copied_size, report.last_index if id in behind else 0) for id, report in copying.items()}
         if change is not self._change or copied != self._copied:
             self._change = change
             self._copied = copied
@@ -136,13 +148,18 @@ class Promotion:
         if now < self._progress_at + _TIMEOUT:
             return False
         if has_quorum:
-            raise ChangeRejectedError(
-                "Error",
+            reason = (
                 f"{', '.join(sorted(missing_new))} is unreachable or not admitted, and would count as a failed member; "
-                "start new peers with the current members as their peers, check their logs, and retry",
+                "start new peers with the members' current addresses and keys, check their logs, and retry"
             )
-        raise ChangeRejectedError(
-            "Error",
-            f"a quorum would need {', '.join(sorted(missing))}, which is unreachable or not admitted; "
-            "start new peers and remove dead members first",
-        )
+        else:
+            reason = (
+                f"a quorum would need {', '.join(sorted(missing))}, which is unreachable or not admitted; "
+                "start new peers and remove dead members first"
+            )
+        if former := sorted(missing_new & raft.removed):
+            reason += (
+                f". {', '.join(former)} was a member before, so its data may have only outdated keys and addresses. If "
+                f"it is running, resync it with the current configuration file: {RESYNC_REMEDY}"
+            )
+        raise ChangeRejectedError("Error", reason)

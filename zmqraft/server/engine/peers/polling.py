@@ -18,6 +18,7 @@ from zmqraft import constants
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RemoteProtocolError, shown
 from zmqraft.protocol import Protocols
+from zmqraft.server.engine.peers.addresses import MemberReport
 from zmqraft.server.engine.peers.outbound import LinkAction
 
 #: The interval between rounds backs off from the minimum to the maximum, in seconds.
@@ -62,6 +63,8 @@ class AdmissionRecord:
     first_lost: int | None = None
     #: Whether each other member last ran zmqraft, as opposed to zmq-raft, by id. Unidentified members are missing.
     runs_zmqraft: dict[str, bool] | None = None
+    #: Set once this peer has had the whole log as a read replica. It then no longer trusts the spares.
+    has_caught_up: Literal[True] | None = None
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -100,7 +103,8 @@ class AdmissionRecord:
                     runs_zmqraft = value.get("runs_zmqraft")
                     if isinstance(lost, int | None) and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft)):
                         required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
-                        return cls(*required, restore, lost, runs_zmqraft)
+                        has_caught_up: Literal[True] | None = True if value.get("has_caught_up") else None
+                        return cls(*required, restore, lost, runs_zmqraft, has_caught_up)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
@@ -117,6 +121,8 @@ class PollResponse:
     commit_index: int
     last_index: int
     configuration: ClusterConfiguration
+    #: The log index of the configuration. None from zmq-raft.
+    configuration_index: int | None
     record: AdmissionRecord
     #: Whether the cluster id in the record is permanent.
     is_bound: bool
@@ -125,6 +131,13 @@ class PollResponse:
     #: Whether that download has reached the end of the leader's log.
     is_caught_up: bool
 
+    @property
+    def members(self) -> MemberReport:
+        """The part of this report that tells a learner where the members are."""
+        cluster_id = self.record.cluster_id if self.is_bound else ""
+        position = (self.configuration_index, self.commit_index, self.term)
+        return MemberReport(self.configuration, *position, self.is_leader, cluster_id)
+
 
 class _PartialReport(NamedTuple):
     """The response to the RequestConfig of a poll, until the response to its RequestLogInfo arrives."""
@@ -132,6 +145,7 @@ class _PartialReport(NamedTuple):
     round: int
     is_leader: bool
     configuration: ClusterConfiguration
+    configuration_index: int | None
     is_bound: bool
 
 
@@ -186,27 +200,28 @@ class Poller:
         """Return whether a message id belongs to a poll."""
         return message_id[_ROUND_SIZE:] in (_CONFIG_TAG, _LOG_INFO_TAG)
 
-    def receive(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
-        """Handle a response to a poll.
+    def receive(self, peer_id: str, frames: Sequence[bytes], now: float) -> PollResponse | None:
+        """Handle a response to a poll, and return the report that it completes, if any.
 
         Raises:
             RemoteProtocolError: The response is malformed.
         """
         if peer_id not in self._polled:
-            return
+            return None
         # The message id holds only the low bytes of the round number.
         low_bytes = int.from_bytes(frames[0][:_ROUND_SIZE], "little")
         rounds_ago = (self.round - low_bytes) % 256**_ROUND_SIZE
         number = self.round - rounds_ago
         if frames[0].endswith(_CONFIG_TAG):
-            is_leader, _, peers, cluster_id, value, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(frames[1:])
+            response = Protocols.REQUEST_CONFIGURATION.decode_response(frames[1:])
+            is_leader, _, peers, cluster_id, value, index, _ = response
             try:
                 # zmq-raft sends only the plain list of peers.
                 configuration = ClusterConfiguration.from_value(value or peers)
             except ValueError as error:
                 raise RemoteProtocolError(f"invalid configuration: {error}") from None
-            self._partial[peer_id] = _PartialReport(number, is_leader, configuration, bool(cluster_id))
-            return
+            self._partial[peer_id] = _PartialReport(number, is_leader, configuration, index, bool(cluster_id))
+            return None
         is_leader, _, term, _, _, commit_index, last_index, _, _, record, copied_size, is_caught_up = (
             Protocols.POLL.decode_response(frames[1:])
         )
@@ -214,21 +229,24 @@ class Poller:
             raise RemoteProtocolError(f"the peer is in term {term}, which leaves too few terms for elections")
         partial = self._partial.pop(peer_id, None)
         # The two responses form a report only if they are from the same round, and agree on the peer's role.
-        if partial is not None and partial.round == number and partial.is_leader == is_leader:
-            self.reports[peer_id] = PollResponse(
-                round=number,
-                received_at=now,
-                is_leader=is_leader,
-                is_zmqraft=record is not None,
-                term=term,
-                commit_index=commit_index,
-                last_index=last_index,
-                configuration=partial.configuration,
-                record=AdmissionRecord.decode(record),
-                is_bound=partial.is_bound,
-                copied_size=copied_size or 0,
-                is_caught_up=bool(is_caught_up),
-            )
+        if partial is None or partial.round != number or partial.is_leader != is_leader:
+            return None
+        self.reports[peer_id] = PollResponse(
+            round=number,
+            received_at=now,
+            is_leader=is_leader,
+            is_zmqraft=record is not None,
+            term=term,
+            commit_index=commit_index,
+            last_index=last_index,
+            configuration=partial.configuration,
+            configuration_index=partial.configuration_index,
+            record=AdmissionRecord.decode(record),
+            is_bound=partial.is_bound,
+            copied_size=copied_size or 0,
+            is_caught_up=bool(is_caught_up),
+        )
+        return self.reports[peer_id]
 
     def recent(self, now: float) -> dict[str, PollResponse]:
         """Return the reports that are younger than `REPORT_TTL`."""
