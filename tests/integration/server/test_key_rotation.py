@@ -19,6 +19,7 @@ from support.local_cluster import (
     SECRET,
     RawClient,
     SteadyCluster,
+    admitted,
     cluster_settings,
     key_of_peer,
     transfer_leadership,
