@@ -1,6 +1,7 @@
 """Run several clients in one process until SIGTERM, and record each operation in a history.
 
     python -m chaos.client KIND --name NAME --url URL... --secret SECRET --history FILE --throttle FILE --seed N
+        [--keys FILE]
 
 KIND selects the log or the key-value store, and the blocking or the asyncio client. Log clients send raw updates, and
 call the state machine of `chaos.peer`. Each operation gets exactly one line in the history. If it times out, the client
@@ -141,13 +142,15 @@ class Client:
 class Clients:
     """Several clients as asyncio tasks. Those of the blocking kinds make their calls in threads."""
 
-    def __init__(self, kind: str, urls: list[str], secret: str, clients: list[Client], throttle: Path) -> None:
+    def __init__(
+        self, kind: str, urls: list[str], secret: str, keys: Path | None, clients: list[Client], throttle: Path
+    ) -> None:
         self._is_async = kind.startswith("asyncio")
         self._is_store = kind.endswith("store")
         self._pause_s = _STORE_PAUSE_S if self._is_store else _LOG_PAUSE_S
         self._is_throttled = throttle.exists
         self._urls = urls
-        self._secret = secret
+        self._credentials: dict[str, Any] = {"secret": secret, "keys": keys}
         self._clients = clients
         self._stopping = asyncio.Event()
 
@@ -167,7 +170,7 @@ class Clients:
         while not self._stopping.is_set():
             settings = {} if self._is_store else {"heartbeat_interval": 1.0}
             timeout = client.random.uniform(0.5, 4)
-            connection = classes[self._is_async](self._urls, secret=self._secret, timeout=timeout, **settings)
+            connection = classes[self._is_async](self._urls, timeout=timeout, **self._credentials, **settings)
             async with connection if self._is_async else Proxy(connection) as connection:
                 for _ in range(client.random.randint(*_OPERATIONS)):
                     pause_s = _THROTTLED_PAUSE_S if self._is_throttled() else self._pause_s
@@ -208,7 +211,7 @@ class Clients:
 
     async def _query_through_peer(self, url: str, data: bytes) -> bytes:
         """Let a peer in any role call ``peer.query``."""
-        async with ZmqRaftPeerClient(url, secret=self._secret, timeout=_PEER_QUERY_TIMEOUT_S) as connection:
+        async with ZmqRaftPeerClient(url, timeout=_PEER_QUERY_TIMEOUT_S, **self._credentials) as connection:
             (result,) = await connection.request_message(b"query", data)
         return result
 
@@ -253,6 +256,7 @@ def main() -> None:
     parser.add_argument("--name", required=True)
     parser.add_argument("--url", nargs="+", required=True)
     parser.add_argument("--secret", required=True)
+    parser.add_argument("--keys", type=Path, help="the key file, in a cluster with keys")
     parser.add_argument("--history", type=Path, required=True)
     parser.add_argument("--throttle", type=Path, required=True, help="send less while this file exists")
     parser.add_argument("--seed", required=True)
@@ -262,7 +266,9 @@ def main() -> None:
     for number in range(_CLIENTS):
         name = f"{arguments.name} {number}"
         clients.append(Client(name, Random(f"{arguments.seed} {name}"), recorder, only_reads=number == 0))
-    asyncio.run(Clients(arguments.kind, arguments.url, arguments.secret, clients, arguments.throttle).run())
+    asyncio.run(
+        Clients(arguments.kind, arguments.url, arguments.secret, arguments.keys, clients, arguments.throttle).run()
+    )
     recorder.close()
 
 

@@ -18,9 +18,11 @@ from chaos.network import CLIENTS, Network
 from simulator.histories import Operation
 from support.process import PYTHON, Process
 from support.process_cluster import SECRET, ProcessCluster
+from zmqraft.cli.keys import create_key
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import ClosedError, RequestError
 from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.protocol.url import split_key, with_key
 
 _POLL_S = 0.02
 #: Request timeouts for a peer that may be paused, and for one that should be healthy.
@@ -75,6 +77,7 @@ class ChaosCluster(ProcessCluster):
         *,
         index_file_capacity: int,
         workload: str,
+        has_keys: bool,
         is_scrubbed: bool = False,
     ) -> None:
         self.workload = workload
@@ -84,7 +87,12 @@ class ChaosCluster(ProcessCluster):
         self.compactions: list[str] = []
         self._network = network
         urls = {peer_id: network.url(peer_id) for peer_id in [*members, *spares]}
-        super().__init__(directory, urls, indexFileCapacity=index_file_capacity)
+        super().__init__(directory, urls, has_keys=has_keys, indexFileCapacity=index_file_capacity)
+        #: The key files of the client processes, and of the run's own requests. Both are None without keys.
+        self.writer_key = self._client_key
+        self.admin_key = self.keys / "admin" if has_keys else None
+        if self.admin_key is not None:
+            create_key(self.admin_key, "admin")
         self.members = list(members)
         self.spares = list(spares)
         self._environments = environments
@@ -92,16 +100,19 @@ class ChaosCluster(ProcessCluster):
         self._closed = False
         #: The peers that may exit now because of a disk fault, with the message that they must log.
         self._may_exit: dict[str, str] = {}
-        #: A client for each machine, by its URL.
+        #: The clients by URL. A peer that moves to another machine takes its key along, and so needs a new client.
         self._clients: dict[str, ZmqRaftPeerClient] = {}
+        self._clients_lock = threading.Lock()
         self._pool = self.enter_context(ThreadPoolExecutor(16))
         for peer_id in self.ids:
             self.configure(peer_id, members)
-            url = network.direct_url(peer_id)
-            self._clients[url] = self.enter_context(ZmqRaftPeerClient(url, secret=SECRET))
 
     def url(self, peer_id: str, seen_from: str | None = None) -> str:
-        return self._network.url(peer_id, seen_from)
+        return self._with_key_of(peer_id, self._network.url(peer_id, seen_from))
+
+    def _with_key_of(self, peer_id: str, url: str) -> str:
+        _, key = split_key(self.urls[peer_id])
+        return with_key(url, key)
 
     @property
     def endpoints(self) -> list[str]:
@@ -231,7 +242,11 @@ class ChaosCluster(ProcessCluster):
     # --- peer status ------------------------------------------------------------------------------------------------
 
     def _client(self, peer_id: str) -> ZmqRaftPeerClient:
-        return self._clients[self._network.direct_url(peer_id)]
+        url = self._with_key_of(peer_id, self._network.direct_url(peer_id))
+        with self._clients_lock:
+            if url not in self._clients:
+                self._clients[url] = self.enter_context(ZmqRaftPeerClient(url, secret=SECRET, keys=self.admin_key))
+            return self._clients[url]
 
     def status(self, peer_id: str) -> dict[str, Any] | None:
         """Return the status of a peer, or None if it does not respond."""
@@ -319,9 +334,11 @@ class Clients:
         self._throttle = cluster.directory / "throttle"
         self.processes: dict[str, Process] = {}
         for node, (name, kind), history in zip(itertools.cycle(CLIENTS), names.items(), self._histories, strict=False):
-            urls = [network.url(peer_id, seen_from=node) for peer_id in cluster.ids]
+            urls = [cluster.url(peer_id, seen_from=node) for peer_id in cluster.ids]
             command = [*network.prefix(node), *PYTHON, "-m", "chaos.client", kind, "--name", name, "--url", *urls]
             options = ["--secret", SECRET, "--history", str(history), "--seed", str(seed)]
+            if cluster.writer_key is not None:
+                options += ["--keys", str(cluster.writer_key)]
             self.processes[name] = cluster.enter_context(Process(*command, *options, "--throttle", self._throttle))
 
     def throttle(self, is_on: bool) -> None:

@@ -647,9 +647,9 @@ class FaultInjector:
         return [self._leaving] if self._leaving is not None else []
 
     def _update_members(self, members: list[str]) -> None:
-        peers = [(peer_id, self._network.url(peer_id)) for peer_id in members]
+        peers = [(peer_id, self._cluster.url(peer_id)) for peer_id in members]
         request_id = new_request_id()
-        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
+        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET, keys=self._cluster.admin_key) as client:
             while True:
                 self._check_deadline("the membership change")
                 try:

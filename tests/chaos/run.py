@@ -29,7 +29,7 @@ from chaos.cluster import ChaosCluster, ChaosError, ChaosTimeoutError, Clients, 
 from chaos.faults import Clock, FaultInjector, clock_environment, missing_for
 from chaos.history import THROUGH_PEER, check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
-from chaos.schedule import KINDS, Fault, draw_faults, draw_size, draw_workload
+from chaos.schedule import KINDS, Fault, draw_faults, draw_has_keys, draw_size, draw_workload
 from simulator.histories import HistoryError, Operation, check_key_values
 from support.loop_file_system import mounted
 from support.namespaces import NamespaceNetwork
@@ -80,9 +80,10 @@ class Report:
         log = f"{self.entries} entries, {self.terms} terms"
         if self.scrubs:
             log = f"{self.scrubs} scrubs, {self.compactions} compactions"
+        keys = "keys" if draw_has_keys(self.seed) else "no keys"
         return (
-            f"seed {self.seed}: {self.outcome}; {self.size} peers, {draw_workload(self.seed)}, {self.topology}, "
-            f"{self.seconds:g} s; "
+            f"seed {self.seed}: {self.outcome}; {self.size} peers, {draw_workload(self.seed)}, {keys}, "
+            f"{self.topology}, {self.seconds:g} s; "
             f"{self.rate:.0f} updates/s before the first fault; {sum(self.faults.values())} faults: {faults}; "
             f"{self.acknowledged} updates acknowledged, {self.unknown} operations unknown, {self.store_operations} of "
             f"the store, {self.reads} reads; {log}; healed in {self.healed_s:.1f}"
@@ -153,6 +154,7 @@ class Run:
             {victim: clock_environment(clock.file) for victim, clock in clocks.items()},
             index_file_capacity=Random(f"{seed} files").choice((64, 256) if disks else (64, 256, 1024)),
             workload=draw_workload(seed),
+            has_keys=draw_has_keys(seed),
             is_scrubbed=scrub,
         )
         stack.enter_context(self._cluster)
@@ -296,13 +298,15 @@ class Run:
         """Make one more write. Return a log index that includes it."""
         operation = Operation("operator", new_request_id(), (), time.monotonic())
         self._own_operations.append(operation)
-        with ZmqRaftClient(self._cluster.endpoints, secret=SECRET) as client:
+        endpoints = self._cluster.endpoints
+        keys = self._cluster.writer_key
+        with ZmqRaftClient(endpoints, secret=SECRET, keys=keys) as client:
             if self._cluster.workload == "log":
                 index = client.request_update(operation.request_id, b"healed", timeout=until - time.monotonic())
                 operation.finish(time.monotonic(), index)
                 return index
             operation.command = ("put", "healed", value_of(operation.request_id))
-            with Client(self._cluster.endpoints, secret=SECRET, timeout=until - time.monotonic()) as store:
+            with Client(endpoints, secret=SECRET, keys=keys, timeout=until - time.monotonic()) as store:
                 revision = store.apply(KeyValue.put, *operation.command[1:])
             operation.finish(time.monotonic(), revision)
             return client.read_index(timeout=until - time.monotonic())

@@ -74,6 +74,15 @@ def draw_workload(seed: int) -> str:
     return "store" if seed // 2 % 2 else "log"
 
 
+def draw_has_keys(seed: int) -> bool:
+    """Return whether a run uses encryption keys.
+
+    Of an odd seed and the next one, exactly one does. Any eight consecutive seeds cover each size and workload, with
+    and without keys.
+    """
+    return (seed + (seed - 1) // 4) % 2 == 1
+
+
 def draw_faults(seed: int, seconds: float, kinds: Collection[str]) -> list[Fault]:
     """Return the faults of a seed, sorted by their start. All are over after ``seconds``."""
     random = Random(f"{seed} faults")

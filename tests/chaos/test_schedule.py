@@ -9,7 +9,7 @@ import pytest
 
 from chaos.faults import partition
 from chaos.network import CLIENTS
-from chaos.schedule import KINDS, draw_faults, draw_size
+from chaos.schedule import KINDS, draw_faults, draw_has_keys, draw_size, draw_workload
 
 
 def test_schedule_is_deterministic() -> None:
@@ -39,6 +39,15 @@ def test_faults_overlap(seconds: float) -> None:
 
 def test_cluster_size_is_three_or_five() -> None:
     assert Counter(draw_size(seed) for seed in range(10)) == {3: 5, 5: 5}
+
+
+def test_one_of_the_two_runs_of_ci_has_keys() -> None:
+    for first in range(1, 20, 2):
+        assert draw_has_keys(first) != draw_has_keys(first + 1)
+
+
+def test_keys_are_independent_of_size_and_workload() -> None:
+    assert len({(draw_size(seed), draw_workload(seed), draw_has_keys(seed)) for seed in range(8)}) == 8
 
 
 @pytest.mark.parametrize("size", [3, 4, 5])
