@@ -11,7 +11,7 @@ import pytest
 from simulator.clients import SimulatedClient
 from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
-from simulator.subscribers import FeedDriver, Subscribers
+from simulator.subscribers import Subscribers, SubscriptionDriver
 from zmqraft.api import StateMachineBase
 from zmqraft.client.session.entries_request import Snapshots, item_size
 from zmqraft.client.session.session import ClientSession
@@ -107,7 +107,7 @@ def read_log(cluster: BlobCluster, leader: SimulatedPeer) -> int:
     """Read the log with a finite subscription, as a backup and ``zmqraft log read`` do. Return the bytes read."""
     session = ClientSession([(None, cluster.url_of(leader.id))], secret=SECRET, timeout=0.5, grace_delay_s=0.1)
     sink = Mock()
-    feed = Subscription(
+    subscription = Subscription(
         session,
         sink,
         last_index=0,
@@ -117,8 +117,8 @@ def read_log(cluster: BlobCluster, leader: SimulatedPeer) -> int:
         retry_delay_s=0.1,
         buffer_size_max=1 << 20,
     )
-    driver = FeedDriver(Subscribers(cluster), "reader", session, feed, Random(1))
-    sink.put.side_effect = lambda item: driver.post(partial(feed.consumed, item_size(item)))
+    driver = SubscriptionDriver(Subscribers(cluster), "reader", session, subscription, Random(1))
+    sink.put.side_effect = lambda item: driver.post(partial(subscription.consumed, item_size(item)))
     cluster.run_until(lambda: sink.set_result.called, 60.0)
     return sum(item_size(*call.args) for call in sink.put.call_args_list)
 

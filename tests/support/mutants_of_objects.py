@@ -21,7 +21,7 @@ from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.store import entries, schema
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
-from zmqraft.replicated.watch import _ChangeFeed, _SharedPoll
+from zmqraft.replicated.watch import _Cursor, _SharedPoll
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
 
@@ -282,6 +282,6 @@ OBJECTS = (
     Mutant(
         "objects: a watch does not update the earlier pages of the contents",
         "",
-        changed(_ChangeFeed, "_fetch", "self._position not in (None, page.position)", "False"),
+        changed(_Cursor, "_fetch", "self._position not in (None, page.position)", "False"),
     ),
 )

@@ -149,13 +149,13 @@ class _SharedPoll:
             signal.set()
 
 
-class _ChangeFeed:
+class _Cursor:
     """Fetches the contents and the changes for one watch.
 
     An interrupted `read` loses nothing, because its request stays in flight for the next `read`.
 
     The contents come in pages. The leader keeps no old revisions, so it reads each page at its latest revision. Before
-    the feed delivers a page, it delivers the changes that the keys of the earlier pages have had up to that revision.
+    the cursor delivers a page, it delivers the changes that the keys of the earlier pages have had up to that revision.
     So after the last page, the caller has seen the whole selection as of a single revision.
     """
 
@@ -420,7 +420,7 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """
 
-    def __init__(self, cursor: _ChangeFeed, convert: Callable[[Change[Any, Any]], Change[_K, _V]]) -> None:
+    def __init__(self, cursor: _Cursor, convert: Callable[[Change[Any, Any]], Change[_K, _V]]) -> None:
         self._cursor = cursor
         self._convert = convert
 
@@ -467,8 +467,8 @@ def open_watch(
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    feed = _ChangeFeed(channel, selection, revision, timeout_seconds(timeout))
-    return Watch(feed, convert=lambda change: change)
+    cursor = _Cursor(channel, selection, revision, timeout_seconds(timeout))
+    return Watch(cursor, convert=lambda change: change)
 
 
 def filter_contents(watch: Watch[Any, Any], is_live: Callable[[Any, int], bool]) -> None:

@@ -690,7 +690,7 @@ class TestSubscribers:
             scripted.commit(b"first")
             assert await subscriber.get(LONG_S) == scripted.log[0]
             wrong = LogEntry(2, 1, scripted.log[0].type, bytes(12), b"wrong")
-            while subscriber._feed.malformed_messages < 2:
+            while subscriber._receiver.malformed_messages < 2:
                 scripted["1"].publish([wrong], secret=SECRET + b"s")
                 scripted["1"].publish_frames([SECRET, b"garbage"])
                 await asyncio.sleep(0.002)
@@ -705,7 +705,7 @@ class TestSubscribers:
             for data in numbers(400):
                 scripted.commit(data)
             assert await subscriber.request_update(None, b"last") == first + 401
-            assert subscriber._feed._unconsumed_size < 8000
+            assert subscriber._receiver._unconsumed_size < 8000
             assert [await subscriber.get(LONG_S) for _ in range(402)] == scripted.log
 
         scripted.entries_per_reply = 20
@@ -718,7 +718,7 @@ class TestSubscribers:
                 assert (await subscriber.get(LONG_S))[:2] == (1, 0)
                 for data in numbers(100):
                     scripted.commit(data)
-                await until(lambda: subscriber._feed.paused)
+                await until(lambda: subscriber._receiver.paused)
                 indexes = [entry.index for _ in range(100) for entry in (await subscriber.get(LONG_S))[2]]
                 assert indexes == sorted(indexes)
 

@@ -240,7 +240,7 @@ def test_timeout_starts_over_while_entries_are_skipped() -> None:
     start_indexes = [100, 200, 200]
 
     async def time_out(_timeout: float | None) -> None:
-        subscriber._feed.start_index = start_indexes.pop(0)
+        subscriber._receiver.start_index = start_indexes.pop(0)
         raise RequestTimeoutError("timed out")
 
     with pytest.raises(RequestTimeoutError):

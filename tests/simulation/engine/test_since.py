@@ -59,11 +59,11 @@ class Reader:
         self._message_ids: set[bytes] = set()
         defaults: dict[str, Any] = {"last_index": 0, "follow": False, "snapshots": Snapshots.NONE}
         limits: dict[str, Any] = {"idle_timeout_s": 10.0, "retry_delay_s": 0.1, "buffer_size_max": 1000}
-        self.feed = Subscription(self._driver.session, self, since=BASE + time, **defaults | limits | options)
+        self.subscription = Subscription(self._driver.session, self, since=BASE + time, **defaults | limits | options)
 
     def put(self, item: EntriesItem, /) -> None:
         self.items.append(item)
-        self.feed.consumed(item_size(item), self._driver.now)
+        self.subscription.consumed(item_size(item), self._driver.now)
 
     def set_result(self, result: None, /) -> None:
         pass
@@ -82,7 +82,7 @@ class Reader:
     def _step(self) -> None:
         driver = self._driver
         driver.advance(0.03)
-        self.feed.tick(driver.now)
+        self.subscription.tick(driver.now)
         driver.flush()
         for message in driver.read():
             if message.type == REQUEST_CONFIG:
@@ -117,7 +117,7 @@ def find_time(cluster: VirtualCluster, peer: Peer, time: int) -> tuple[Any, ...]
 def test_skips_nothing_after_the_first_match(cluster: VirtualCluster, time: int, first: int, is_zmqraft: bool) -> None:
     reader = Reader(cluster, time, is_zmqraft=is_zmqraft)
     assert reader.read() == [*range(first, 8)]
-    assert (reader.feed.start_index, reader.feed.start_term) == (first - 1, cluster.leader().term)
+    assert (reader.subscription.start_index, reader.subscription.start_term) == (first - 1, cluster.leader().term)
     assert reader.hint_count == is_zmqraft
 
 
@@ -132,7 +132,7 @@ def test_waits_for_a_future_time(cluster: VirtualCluster) -> None:
     assert reader.read() == []
     write(cluster, 99)
     assert reader.read() == []
-    assert reader.feed.is_fresh
+    assert reader.subscription.is_fresh
     write(cluster, 100)
     assert reader.read() == [9]
     write(cluster, 1)

@@ -480,7 +480,7 @@ class TestEndOfLog:
         harness = Harness(follow=False, buffer_size_max=1000)
         serve(harness, leader_type([1, 1]))
         assert harness.is_complete
-        for first in (10, 110):  # These overflow the buffer, which must not revive the feed as a lagging one.
+        for first in (10, 110):  # These overflow the buffer, which must not revive the subscription as a lagging one.
             harness.publish(first + 99, first)
         assert harness.indexes == [1, 2]
 
@@ -680,7 +680,7 @@ class TestPolling:
 
 
 class TestCompaction:
-    def test_first_chunk_ends_download_and_feed(self) -> None:
+    def test_first_chunk_ends_download_and_subscription(self) -> None:
         harness = Harness(snapshots=Snapshots.NONE)
         fetch = harness.find_leader()
         harness.driver.reply(fetch, Protocols.REQUEST_ENTRIES, MORE, None, 2, entry_frames(1, 2))
@@ -828,7 +828,7 @@ class TestPeerBroadcast:
         assert items[0][2] == batch(2, 3)
         assert broadcast.malformed_messages == 1
 
-    def test_slow_consumer_pauses_feed(self) -> None:
+    def test_slow_consumer_pauses_subscription(self) -> None:
         driver, broadcast, items = self.make(size=500)
         while not broadcast.paused:
             broadcast.receive(self.message(1, *entry_frames(1, 1)), driver.now)

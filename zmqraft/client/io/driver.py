@@ -1,9 +1,9 @@
 """Connects a client session to its sockets.
 
-The *session* (`ClientSession`) is the client's protocol logic, without any I/O. A subscriber also has a *feed*
-(`Feed`), which handles what the leader publishes. Both only say which connections they want, and the driver opens
-these: a DEALER socket for requests, a SUB socket for the feed, and *poll connections*, on which the session asks the
-other peers for a new leader.
+The *session* (`ClientSession`) is the client's protocol logic, without any I/O. A subscriber also has a *receiver*
+(`Receiver`), which handles what the leader publishes. Both only say which connections they want, and the driver opens
+these: a DEALER socket for requests, a SUB socket for the receiver, and *poll connections*, on which the session asks
+the other peers for a new leader.
 
 `Driver` implements everything except waiting for the sockets. `IoThread` waits in a thread of its own, for blocking
 clients. `zmqraft.asyncio.loop_driver.LoopDriver` waits in an event loop. "The driver's thread" means the I/O thread or
@@ -27,7 +27,7 @@ from zmqraft._logging import get_logger
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
-from zmqraft.client.session.subscription import Feed
+from zmqraft.client.session.subscription import Receiver
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.contexts import ClientContext, start_context
 from zmqraft.protocol.keys import Keys
@@ -77,7 +77,7 @@ class Driver(ABC):
         #: Called in the driver's thread with the reason for its end, just before the pending requests fail.
         self.on_end: Callable[[ClosedError], None] = lambda _: None
         self._session = session
-        self._feed: Feed | None = None
+        self._receiver: Receiver | None = None
         self._options = options
         self._keys: Keys | None = cast("Keys | None", options.keys)
         # When `_advance` must next process connection events, such as reconnects. -inf means at the next step.
@@ -92,7 +92,7 @@ class Driver(ABC):
         self._published_at = -math.inf
         self._context = options.context or ClientContext.instance()
         start_context(self._context)
-        # The values of ``session.link.number``, ``session.poll_urls`` and ``feed.generation`` for which the current
+        # The values of ``session.link.number``, ``session.poll_urls`` and ``receiver.generation`` for which the current
         # connections were opened. When one of these values changes, the corresponding connections are replaced.
         self._link_number = 0
         self._poll_urls: tuple[str, ...] = ()
@@ -160,18 +160,18 @@ class Driver(ABC):
         finally:  # even if warnings are turned into errors
             self.call_from_finalizer(lambda _: self.close())
 
-    def attach(self, feed: Feed) -> None:
-        """Start driving a subscriber's feed."""
+    def attach(self, receiver: Receiver) -> None:
+        """Start driving a subscriber's receiver."""
 
         def start(_now: float) -> None:
-            self._feed = feed
+            self._receiver = receiver
             if self._session.closed:
-                feed.close(ClosedError("the client is closed"))
+                receiver.close(ClosedError("the client is closed"))
 
         try:
             self.call(start)
         except ClosedError as error:
-            feed.close(error)
+            receiver.close(error)
 
     def take_dealer(self, watcher: SocketPoller) -> ZmqSocketBase | None:
         """Hand over the connection to the leader, and let the session open another. Call this in the driver's thread.
@@ -227,7 +227,7 @@ class Driver(ABC):
     @property
     def paused(self) -> bool:
         """Whether reading from the SUB socket is paused for backpressure."""
-        return self._feed is not None and self._feed.paused
+        return self._receiver is not None and self._receiver.paused
 
     def step(self, now: float) -> float:
         """Process expired timers, open and close connections as needed, and send until the socket would block.
@@ -244,16 +244,16 @@ class Driver(ABC):
         if due_at is not None and due_at <= now:
             self._session.tick(now)
             due_at = self._session.next_time()
-        feed_due_at = None
-        if self._feed is not None:
-            # A feed needs a tick in every step, because it processes new messages and finished requests there.
-            self._feed.tick(now)
-            feed_due_at = self._feed.next_time()
-            due_at = self._session.next_time()  # The feed may have started a request.
+        receiver_due_at = None
+        if self._receiver is not None:
+            # A receiver needs a tick in every step, because it processes new messages and finished requests there.
+            self._receiver.tick(now)
+            receiver_due_at = self._receiver.next_time()
+            due_at = self._session.next_time()  # The receiver may have started a request.
         self._sync_connections()
         self._flush()
         self._due_at = self._next_advance_at
-        for at in (due_at, feed_due_at):
+        for at in (due_at, receiver_due_at):
             if at is not None and at < self._due_at:
                 self._due_at = at
         return self._due_at
@@ -295,15 +295,15 @@ class Driver(ABC):
 
     def receive_published(self, now: float, count_max: int = _ITERATION_MESSAGES_MAX) -> int:
         """Handle up to ``count_max`` published messages, and return their number."""
-        feed = self._feed
+        receiver = self._receiver
         count = 0
-        if feed is None or self.subscriber is None:
+        if receiver is None or self.subscriber is None:
             return 0
-        while count < count_max and not feed.paused:
+        while count < count_max and not receiver.paused:
             frames = self.subscriber.receive()
             if frames is None:
                 break
-            feed.receive(frames, now)
+            receiver.receive(frames, now)
             self._published_at = now
             count += 1
         return count
@@ -321,11 +321,11 @@ class Driver(ABC):
         return error
 
     def _end(self, error: ClosedError) -> None:
-        """Close the session and the feed with ``error``."""
+        """Close the session and the receiver with ``error``."""
         self.on_end(error)
         self._session.close(error)
-        if self._feed is not None:
-            self._feed.close(error)
+        if self._receiver is not None:
+            self._receiver.close(error)
 
     def _close_sockets(self) -> None:
         for connection in (self.dealer, self.subscriber, *self.poll_connections):
@@ -336,9 +336,9 @@ class Driver(ABC):
         self.poll_connections = []
 
     def _sync_connections(self) -> None:
-        """Replace connections whose target has changed in the session or the feed."""
+        """Replace connections whose target has changed in the session or the receiver."""
         session = self._session
-        feed = self._feed
+        receiver = self._receiver
         if self._link_number != session.link.number:
             self._link_number = session.link.number
             self.blocked = False
@@ -349,10 +349,10 @@ class Driver(ABC):
             self._abandon(*self.poll_connections)
             connections = [self._connect(url) for url in session.poll_urls]
             self.poll_connections = [connection for connection in connections if connection is not None]
-        if feed is not None and self._generation != feed.generation:
-            self._generation = feed.generation
+        if receiver is not None and self._generation != receiver.generation:
+            self._generation = receiver.generation
             self._abandon(self.subscriber)
-            self.subscriber = self._connect(feed.url, feed.topic)
+            self.subscriber = self._connect(receiver.url, receiver.topic)
 
     def _abandon(self, *connections: ZmqSocketBase | None) -> None:
         for connection in connections:
@@ -380,7 +380,7 @@ class Driver(ABC):
             return None
 
     def _advance(self, now: float) -> None:
-        """Let each connection connect or reconnect as needed, and report its events to the session or the feed."""
+        """Let each connection connect or reconnect as needed, and report its events to the session or the receiver."""
         self._sync_connections()
         # The connections whose timers the driver must wake up for.
         active = list(self.poll_connections)
@@ -393,12 +393,12 @@ class Driver(ABC):
             has_subscribed = handshakes_before == 0 and subscriber.established > 0
         for connection in self.poll_connections:
             connection.advance(now)
-        if subscriber is not None and self._feed is not None:
+        if subscriber is not None and self._receiver is not None:
             if has_subscribed:
                 # Nothing arrives until the subscription has reached the publisher, so delay the idle timeout.
-                self._feed.on_progress(now + subscriber.setup_s)
+                self._receiver.on_progress(now + subscriber.setup_s)
             if subscriber.established and not subscriber.connected:
-                self._feed.on_disconnect()
+                self._receiver.on_disconnect()
         dealer = self.dealer
         if dealer is not None:
             self._advance_dealer(dealer, now)
@@ -437,8 +437,8 @@ class Driver(ABC):
         self._next_progress_check_at = now + _PROGRESS_INTERVAL_S
         if self.dealer is not None and self._link_number == self._session.link.number:
             self._session.on_progress(self.dealer.progress_at(self._replied_at, now))
-        if self.subscriber is not None and self._feed is not None:
-            self._feed.on_progress(self.subscriber.progress_at(self._published_at, now))
+        if self.subscriber is not None and self._receiver is not None:
+            self._receiver.on_progress(self.subscriber.progress_at(self._published_at, now))
 
     def _diagnose(self) -> str | None:
         """Return why the session's connection gets no response, if known. Log a permanent-looking problem once."""

@@ -54,7 +54,7 @@ START_OVER = "discard what you have derived from the log, and read it from the s
 
 
 class StreamSink(ResultSink, Protocol):
-    """Receives the items of an `EntriesRequest` or a `Feed`, followed by ``set_result(None)`` or ``set_exception``."""
+    """Receives the items of an `EntriesRequest` or a `Receiver`, then ``set_result(None)`` or ``set_exception``."""
 
     def put(self, item: Any, /) -> None:
         """Receive an item, without raising. Once the item has been read, call the producer's ``consumed`` method."""
