@@ -108,7 +108,7 @@ class ProcessCluster(contextlib.ExitStack):
         listed = listed or self._initial_ids
         section = {"peers": self._peer_list(listed, peer_id), "data": {"path": str(self.data(peer_id))}}
         if peer_id not in listed:
-            section["router"] = {"bind": self.url(peer_id)}
+            section["router"] = {"bind": with_key(self.url(peer_id), "")}
             if peer_id in self.pubs:
                 section["broadcast"] = {"url": self.pubs[peer_id]}
         # Replace the file atomically, because the peer may be reading it.
