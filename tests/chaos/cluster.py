@@ -81,6 +81,7 @@ class ChaosCluster(ProcessCluster):
         is_scrubbed: bool = False,
     ) -> None:
         self.workload = workload
+        self.has_keys = has_keys
         self.is_scrubbed = is_scrubbed
         #: The peer of each scrub and compaction that has finished.
         self.scrubs: list[str] = []

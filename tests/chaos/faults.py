@@ -413,7 +413,11 @@ class FaultInjector:
             self._check_deadline(f"a peer to resolve the stale record and connect to {moved}")
             time.sleep(_CONNECTIONS_S)
             peers = [node for node in misled if node not in CLIENTS and resolver.served[node, stale]]
-            is_misrouted = any(each.target == moved for each in network.connections(*peers))
+            if self._cluster.has_keys:
+                # The handshake with the wrong peer fails at once, so the connection is too brief to be listed.
+                is_misrouted = bool(peers)
+            else:
+                is_misrouted = any(each.target == moved for each in network.connections(*peers))
         _sleep_until(end)
         resolver.overrides.clear()
         self._record(f"the record of {stale} is correct again")
