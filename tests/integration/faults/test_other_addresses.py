@@ -19,10 +19,12 @@ from support.command import (
 )
 from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_settings, wait_for
 from support.tcp_proxy import Links
+from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
+from zmqraft.protocol import LogEntry
 from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.monitor.checks import run_checks
@@ -30,6 +32,17 @@ from zmqraft.server.monitor.probe import probe_cluster
 from zmqraft.server.offline.move import move_offline
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import PeerResponse, query_peers
+
+
+class Stateless(StateMachineBase):
+    def apply(self, entry: LogEntry) -> None:
+        pass
+
+    def snapshot(self) -> bytes:
+        return b"state"
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        pass
 
 
 def config_at(directory: Path, address: str, peer: ZmqRaft) -> Path:
@@ -82,30 +95,48 @@ def test_copy_of_unlisted_peer_does_not_start(tmp_path: Path, has_keys: bool) ->
         build_peer(replace(unlisted, peers=(elsewhere,)))
 
 
-@pytest.mark.parametrize("is_replica", [False, True])
-def test_peer_that_stays_confirms_the_move_of_another(tmp_path: Path, is_replica: bool) -> None:
+def with_first_at(settings: Settings, url: str) -> Settings:
+    return replace(settings, peers=(PeerAddress("1", url), *settings.peers[1:]))
+
+
+def link_to_first(settings: Settings) -> str:
+    with contextlib.closing(build_peer(settings)) as peer:
+        return peer.settings.link_urls(peer.engine.link_urls)["1"]
+
+
+def test_member_that_stays_confirms_the_move_of_another(tmp_path: Path) -> None:
     """Only after the confirmation does it connect to the new address, and never with another key."""
-    keys = tmp_path / "keys"
-    create_key(keys / "2", "reader" if is_replica else "peer")
-    first, second = cluster_settings(tmp_path, 2, keys=keys)
-    if is_replica:
-        first, second = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in (first, second))
+    first, second = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
     with SteadyCluster([first, second]) as cluster:
-        wait_for(lambda: cluster.peers["2"].engine._persistence.peers, "the stored members")
+        wait_for(lambda: cluster.peers["2"].last_applied, "the bootstrap")
+    _, key = split_key(first.url)
+    moved = with_key(free_url(), key)
+    assert link_to_first(with_first_at(second, moved)) == first.url
+    assert not move_offline(with_first_at(second, with_key(moved, "0" * 64)), lambda _: None)
+    assert move_offline(with_first_at(second, moved), lambda _: None)
+    assert link_to_first(with_first_at(second, moved)) == moved
+    assert link_to_first(with_first_at(second, with_key(free_url(), key))) == first.url
 
-    def listing(url: str) -> Settings:
-        return replace(second, peers=(PeerAddress("1", url), *second.peers[1:]))
 
-    def link_url(settings: Settings) -> str:
-        with contextlib.closing(build_peer(settings)) as peer:
-            return peer.settings.link_urls(peer.engine.link_urls)["1"]
-
-    moved = with_key(free_url(), split_key(first.url)[1])
-    assert link_url(listing(moved)) == first.url
-    assert not move_offline(listing(with_key(moved, "0" * 64)), lambda _: None)
-    assert move_offline(listing(moved), lambda _: None)
-    assert link_url(listing(moved)) == moved
-    assert link_url(listing(with_key(free_url(), split_key(first.url)[1]))) == first.url
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_copy_of_replica_never_joins_the_original(tmp_path: Path, is_compacted: bool) -> None:
+    create_key(tmp_path / "keys" / "2", "writer")
+    both = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
+    member, spare = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in both)
+    with SteadyCluster() as cluster:
+        _, replica = (cluster.add(each, Stateless()) for each in (member, spare))
+        replica.apply(b"x", timeout=WAIT_TIMEOUT_S)
+        wait_for(lambda: replica.engine.has_joined, "the replica")
+        if is_compacted:
+            replica.compact(force=True, timeout=WAIT_TIMEOUT_S)
+            wait_for(lambda: replica.engine._persistence.peers, "the stored members")
+    url = with_key(free_url(), split_key(member.url)[1])
+    copy = with_first_at(spare, url)
+    if is_compacted:
+        with pytest.raises(ConfigurationError, match=r"restore --copy.*zmqraft data move"):
+            build_peer(copy)
+        assert move_offline(copy, lambda _: None)
+    assert link_to_first(copy) == url
 
 
 def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaft) -> None:

@@ -186,5 +186,5 @@ def test_replica_that_has_caught_up_distrusts_spares_after_a_restart(tmp_path: P
 
     assert searched_ids() == {"1", "3"}
     with running([member, replica], is_plain=True) as (_, _, peer):
-        wait_for(lambda: "has_caught_up" in (peer.engine._persistence.admission or ""), "the record")
+        wait_for(lambda: "is_new" not in str(peer.engine._persistence.admission), "the record")
     assert searched_ids() == {"1"}

@@ -783,6 +783,28 @@ class TestFormerMembers:
         assert former.log.last_index >= last_index
         check_same(cluster, "123")
 
+    def test_may_take_long_to_receive_a_snapshot(self) -> None:
+        cluster, leader, former = self.with_former_member(knows_removal=False)
+        leader.compact(leader.running.last_applied)
+        deliver = cluster.deliver
+        busy_until = cluster.now
+
+        def deliver_slowly(source: str, target: str, frames: list[bytes]) -> None:
+            nonlocal busy_until
+            arrival = cluster.now
+            if target == former.id:
+                busy_until = max(busy_until, cluster.now) + sum(map(len, frames)) / 150_000
+                arrival = busy_until
+            cluster.call_at(arrival, lambda: deliver(source, target, frames))
+
+        cluster.deliver = deliver_slowly
+        members = leader.members
+        began_at = cluster.now
+        cluster.start(former.id)
+        cluster.request_change(leader.id, "123", expected=members)
+        cluster.run_until(lambda: leader.members != members, 60.0)
+        assert cluster.now > began_at + 10.0
+
     def test_that_cannot_catch_up_changes_nothing(self) -> None:
         cluster, leader, former = self.with_former_member(knows_removal=True)
         members = leader.members

@@ -9,7 +9,7 @@ import pytest
 
 from support.bare_raft import Terms
 from support.local_cluster import key_of_peer
-from zmqraft.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.config.settings import DataSettings, PeerAddress, Settings, with_facts
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.log_terms import LogTerms
 from zmqraft.core.raft import Raft
@@ -114,7 +114,9 @@ class Learner:
             random=Random(0),
             is_admitted=False,
         )
-        self.book = AddressBook(self.raft, self.settings, self.identities, has_caught_up=has_caught_up)
+        self.book = AddressBook(
+            self.raft, self.settings, self.identities, has_caught_up=has_caught_up, outdated_keys=()
+        )
 
     def copy_entry(self) -> None:
         index = self.raft.commit_index + 1
@@ -239,3 +241,33 @@ def test_leader_that_has_moved_keeps_the_address_at_which_it_was_reached() -> No
     learner.book.observe("a", MemberReport(outdated, 5, 5, 5, True, CLUSTER_ID))
     learner.book.update({}, seeks_admission=False, has_leader=True)
     assert learner.book.link_urls == {"a": url}
+
+
+def test_key_that_a_leader_has_contradicted_stays_outdated_after_a_restart() -> None:
+    """The log shows no replacement, as after a snapshot."""
+    history = History(Random(1))
+    learner = Learner(history, 0, 0, has_caught_up=False)
+    old_url = history.members[0]["a"]
+    current = ClusterConfiguration(tuple((history.members[0] | {"a": with_key(old_url, "f" * 64)}).items()))
+    learner.book.update({}, seeks_admission=False, has_leader=False)
+    learner.book.observe("b", MemberReport(current, 5, 5, 5, True, CLUSTER_ID))
+    learner.raft.configurations = ConfigurationHistory(current, 5)
+    keys = learner.book.outdated_keys
+    book = AddressBook(learner.raft, learner.settings, learner.identities, has_caught_up=False, outdated_keys=keys)
+    book.update({}, seeks_admission=False, has_leader=False)
+    assert book.link_urls["a"] == dict(book.members())["a"] == current.urls["a"]
+
+
+def test_confirmed_move_outlasts_its_translation() -> None:
+    history = History(Random(1))
+    learner = Learner(history, 0, 0, has_caught_up=True)
+    old_url = history.members[0]["a"]
+    new_url = with_key("tcp://new:1", key_of(old_url))
+    learner.settings = with_facts(learner.settings, moved_urls={old_url: new_url})
+    learner.restart(0, has_caught_up=True)
+    learner.book.update({}, seeks_admission=False, has_leader=False)
+    current = ClusterConfiguration((("a", new_url),))
+    learner.book.observe("a", MemberReport(current, 1, 1, 2, True, CLUSTER_ID))
+    learner.raft.step_committed_entries(Terms(1, (2,)), [(1, current)], 0.0)
+    learner.book.update({}, seeks_admission=False, has_leader=True)
+    assert learner.settings.link_urls(learner.book.link_urls) == {"a": new_url}

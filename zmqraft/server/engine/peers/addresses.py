@@ -100,16 +100,28 @@ class AddressBook:
         raft: The peer's Raft core.
         settings: The peer's settings.
         identities: The source of the peer's cluster id.
-        has_caught_up: Whether this peer has ever reached the end of a leader's log as a read replica.
+        has_caught_up: False if this peer has started without data, and has not had the whole log since.
+        outdated_keys: The value of that attribute before the restart.
     """
 
-    def __init__(self, raft: Raft, settings: Settings, identities: Identities, *, has_caught_up: bool) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        settings: Settings,
+        identities: Identities,
+        *,
+        has_caught_up: bool,
+        outdated_keys: Iterable[str],
+    ) -> None:
         self._raft = raft
         self._settings = settings
         self._identities = identities
         self._is_spare = settings.is_spare
         self._listed = dict(settings.peer_urls)
         self.has_caught_up = has_caught_up
+        #: The keys in the file that the last leader has contradicted, sorted. A snapshot would not show that they were
+        #: replaced, so a new peer stores them.
+        self.outdated_keys = sorted(outdated_keys)
         # Later entries come from a leader, whose report then outranks the file anyway.
         self._replaced_keys = _replaced_keys(raft.configurations)
         # The report of the latest leader that this learner has reached, and that leader's own URL.
@@ -148,10 +160,15 @@ class AddressBook:
     def _follow(self, leader_id: str, report: MemberReport) -> None:
         # A leader that has moved reports its old address until ``zmqraft member update``.
         url = self.link_urls[leader_id]
+        url = stored_facts(self._settings).moved_urls.get(url, url)
         is_current = (leader_id, _key_of(url)) in {(id, _key_of(each)) for id, each in report.configuration.peers}
         self._leader_url = {leader_id: url} if is_current else {}
         self._leader = report
         self._hints = {}
+        keys = {_key_of(each) for _, each in _pairs(report.configuration)}
+        file_keys = {_key_of(peer.url) for peer in self._settings.known_peers if peer.id in report.configuration}
+        # A cluster that is enabling encryption has no keys in its configuration yet.
+        self.outdated_keys = [] if "" in keys else sorted(file_keys - keys)
 
     def poll_caller(self, leader_id: str, url: str) -> None:
         """Also poll a leader that has contacted this peer, unless a better source has a URL for it."""
@@ -212,7 +229,7 @@ class AddressBook:
             return _pairs(report.configuration)
         if not self._prefers_file:
             return _pairs(raft.configuration)
-        listed = self._usable((id, url) for id, url in self._listed.items() if id not in raft.removed)
+        listed = self._file_urls(peer for peer in self._settings.peers if peer.id not in raft.removed)
         return [*(raft.configuration.urls | listed).items()]
 
     def presumed_members(self, *, has_leader: bool) -> dict[str, str]:
@@ -316,7 +333,11 @@ class AddressBook:
         """Return the URLs in the file that a learner may use. Any spare may be a member by now."""
         settings = self._settings
         entries = settings.known_peers if self.is_new else trusted_entries(settings, self._raft.removed)
-        return self._usable((peer.id, self._listed.get(peer.id, peer.url)) for peer in entries)
+        return self._file_urls(entries)
+
+    def _file_urls(self, entries: Iterable[PeerAddress]) -> dict[str, str]:
+        current = [peer for peer in entries if _key_of(peer.url) not in self.outdated_keys]
+        return self._usable((peer.id, self._listed.get(peer.id, peer.url)) for peer in current)
 
     def _end_moves(self) -> None:
         """Stop translating an old URL once the configuration has the new one, because the member may move back."""

@@ -35,6 +35,10 @@ _LOG_INFO_TAG = b"\xe1"
 _CLUSTER_ID = re.compile(r"([0-9a-f]{16})?")
 
 
+def _is_list_of_strings(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(item, str) for item in value)
+
+
 def _is_map_of_flags(value: object) -> bool:
     return isinstance(value, dict) and all(isinstance(flag, bool) for flag in value.values())
 
@@ -63,8 +67,10 @@ class AdmissionRecord:
     first_lost: int | None = None
     #: Whether each other member last ran zmqraft, as opposed to zmq-raft, by id. Unidentified members are missing.
     runs_zmqraft: dict[str, bool] | None = None
-    #: Set once this peer has had the whole log as a read replica. It then no longer trusts the spares.
-    has_caught_up: Literal[True] | None = None
+    #: Set from a start without data until the peer is admitted, or has had the whole log as a read replica.
+    is_new: bool | None = None
+    #: While the peer is new: the keys in its configuration file that the last leader has contradicted, sorted.
+    outdated_keys: list[str] | None = None
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -96,15 +102,22 @@ class AdmissionRecord:
                 "removed": list(removed),
                 "is_exclusive": bool(is_exclusive),
             }:
-                has_only_strings = all(isinstance(item, str) for item in [*founders.values(), *removed])
                 restore = value.get("restore")
-                if _CLUSTER_ID.fullmatch(cluster_id) and has_only_strings and restore in (None, "waiting"):
-                    lost = value.get("first_lost")
-                    runs_zmqraft = value.get("runs_zmqraft")
-                    if isinstance(lost, int | None) and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft)):
-                        required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
-                        has_caught_up: Literal[True] | None = True if value.get("has_caught_up") else None
-                        return cls(*required, restore, lost, runs_zmqraft, has_caught_up)
+                lost = value.get("first_lost")
+                runs_zmqraft = value.get("runs_zmqraft")
+                is_new = value.get("is_new")
+                keys = value.get("outdated_keys")
+                if (
+                    _CLUSTER_ID.fullmatch(cluster_id)
+                    and _is_list_of_strings([*founders.values(), *removed])
+                    and restore in (None, "waiting")
+                    and isinstance(lost, int | None)
+                    and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft))
+                    and isinstance(is_new, bool | None)
+                    and (keys is None or _is_list_of_strings(keys))
+                ):
+                    required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
+                    return cls(*required, restore, lost, runs_zmqraft, is_new, keys)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
