@@ -1,4 +1,4 @@
-"""``zmqraft scrub``: make running members verify their files."""
+"""``zmqraft scrub``: make running peers verify their files."""
 
 from __future__ import annotations
 
@@ -24,21 +24,26 @@ _POLL_INTERVAL = 0.1
 @click.argument("member_ids", nargs=-1)
 @cluster_options
 def scrub(address: ClusterAddress, member_ids: tuple[str, ...]) -> int:
-    """Verify the files of running members.
+    """Verify the files of running members and read replicas.
 
-    The members, by default all, reread their snapshots and committed entries at full speed, one member at a time.
+    The peers, by default all, reread their snapshots and committed entries at full speed, one peer at a time.
     Damage is reported with its remedy. Needs no leader. Requires the admin role.
 
-    Exits with 1 if a member has damage or cannot be scrubbed.
+    Exits with 1 if a peer has damage or cannot be scrubbed. A spare need not be running, unless you name it.
     """
-    cluster = address.probe()
-    if not cluster.reachable:
+    cluster = address.probe_with_spares()
+    if not cluster.reachable and not cluster.read_replicas:
         raise RequestError("no peer responded; see zmqraft doctor")
     for member_id in member_ids:
-        check_member(member_id, cluster.members)
+        if member_id not in cluster.spare_ids:
+            check_member(member_id, cluster.members)
+    if not member_ids:
+        member_ids = (*cluster.members, *sorted(cluster.spare_ids & cluster.zmqraft_copies.keys()))
+        if sentence := cluster.describe_silent_spares():
+            notice(sentence)
     output = Output()
     exit_status = 0
-    for member_id in member_ids or cluster.members:
+    for member_id in member_ids:
         try:
             finding = _scrub_member(address, cluster, member_id)
         except RequestError as error:
@@ -55,7 +60,7 @@ def scrub(address: ClusterAddress, member_ids: tuple[str, ...]) -> int:
 
 
 def _scrub_member(address: ClusterAddress, cluster: Cluster, member_id: str) -> Finding | None:
-    member = next((peer for peer in cluster.zmqraft_peers if peer.id == member_id), None)
+    member = cluster.zmqraft_copies.get(member_id)
     if member is None:
         raise RequestError("it does not respond, or runs zmq-raft; see zmqraft doctor")
     attempt = new_request_id()

@@ -1,4 +1,4 @@
-"""``zmqraft snapshot``: make a running member replace its log with a snapshot of its state."""
+"""``zmqraft snapshot``: make a running peer replace its log with a snapshot of its state."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.client.io.base import check_member
 from zmqraft.errors import NotSupportedError, RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
 
 #: Seconds between two requests for the outcome.
@@ -28,7 +29,7 @@ _POLL_INTERVAL = 0.1
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before dropping the entries that keepBytes retains.")
 @cluster_options
 def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool) -> None:
-    """Force a snapshot on one running member.
+    """Force a snapshot on one running member or read replica.
 
     First waits until the member has applied all entries that were committed before this command.
     The member saves its loaded state, and discards its log up to the last applied entry, including retained history.
@@ -40,14 +41,7 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool
     Needs a leader, unless --allow-lag is given. Requires the admin role. Fails if any member might be running
     zmq-raft, or if the state machine lacks snapshot() or restore().
     """
-    cluster = address.probe()
-    if cluster.reachable:
-        check_member(member_id, cluster.members)
-    member = next((peer for peer in cluster.up if peer.id == member_id), None)
-    if member is None:
-        raise RequestError(f"{member_id} does not respond; see zmqraft doctor")
-    if member not in cluster.zmqraft_peers:
-        raise NotSupportedError(f"nothing was changed: {member_id} runs zmq-raft; upgrade all members to zmqraft first")
+    member = _find_peer(address.probe_with_spares(), member_id)
     _confirm_loss(member, yes)
     commit_index = 0 if allow_lag else _read_commit_index(address)
     attempt = new_request_id()
@@ -71,6 +65,20 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool
         notice(f"{member_id} has discarded its log up to entry {index}")
     else:
         notice(f"{member_id} has replaced its log up to entry {index} with a snapshot")
+
+
+def _find_peer(cluster: Cluster, member_id: str) -> PeerResponse:
+    """Return the response of a member or read replica, or raise if it cannot take a snapshot."""
+    if cluster.reachable and member_id not in cluster.spare_ids:
+        check_member(member_id, cluster.members)
+    member = cluster.zmqraft_copies.get(member_id)
+    if member is None and any(peer.id == member_id for peer in cluster.reachable):
+        raise NotSupportedError(f"nothing was changed: {member_id} runs zmq-raft; upgrade all members to zmqraft first")
+    if member_id in cluster.foreign_ids:
+        raise RequestError(f"nothing was changed: {member_id} belongs to another cluster; see zmqraft doctor")
+    if member is None:
+        raise RequestError(f"{member_id} does not respond; see zmqraft doctor")
+    return member
 
 
 def _confirm_loss(member: PeerResponse, yes: bool) -> None:

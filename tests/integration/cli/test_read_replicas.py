@@ -177,6 +177,57 @@ def test_repair_that_needs_a_snapshot_fails(
         start(cluster, config, "d")
 
 
+@pytest.mark.quick
+def test_snapshot(cluster: SteadyCluster, config: Path) -> None:
+    """A rollback needs this: the older code must find no entry to replay."""
+    index = cluster.peers["a"].commit_index
+    result = run_command("snapshot", "d", "-c", config, *TIMEOUT)
+    assert result.returncode == 0, result.stderr
+    assert cluster.peers["d"].status()["firstIndex"] > index
+    cluster.peers["d"].close()
+    assert_fails_in_one_line(run_command("snapshot", "d", "-c", config), "d does not respond")
+    (d,) = start(cluster, config, "d")
+    assert count(d) == b"1"
+
+
+@pytest.mark.quick
+def test_scrub(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
+    scrub = ("scrub", "-c", config, *TIMEOUT)
+    assert printed(*scrub) == b"a has no damage.\nd has no damage.\n"
+    cluster.peers["d"].compact(force=True, timeout=WAIT_TIMEOUT_S)
+    snapshot = tmp_path / "data/d/snap"
+    snapshot.write_bytes(snapshot.read_bytes().replace(WORD, WORD.upper()))
+    result = run_command(*scrub, "d")
+    assert (result.returncode, result.stdout.startswith(b"d has damaged files")) == (1, True), result.stderr
+    cluster.peers["d"].close()
+    result = run_command(*scrub)
+    assert (result.returncode, b"The spare d does not respond" in result.stderr) == (0, True)
+    assert_fails_in_one_line(run_command(*scrub, "d"), "d was not scrubbed")
+
+
+def test_last_copy(cluster: SteadyCluster, config: Path) -> None:
+    cluster.peers["a"].close()
+    assert b"other cluster" not in run_command("doctor", "-c", config).stdout
+    assert printed("scrub", "d", "-c", config) == b"d has no damage.\n"
+    assert run_command("snapshot", "d", "--allow-lag", "-c", config).returncode == 0
+
+
+def test_stopped_spare_is_named(cluster: SteadyCluster, config: Path) -> None:
+    cluster.peers["d"].close()
+    status = run_command("status", "-c", config)
+    assert (status.returncode, b"The spare d does not respond." in status.stderr) == (0, True)
+    assert b"The spare d does not respond." in run_command("doctor", "-c", config).stdout
+
+
+@pytest.mark.quick
+def test_plain_log_from_config(config: Path) -> None:
+    authorize(config)
+    with ZmqRaft.from_config(config, id="a"), ZmqRaft.from_config(config, id="d") as d:
+        index = int(printed("log", "append", "-c", config, *TIMEOUT, input=b"entry"))
+        wait_for(lambda: d.last_applied >= index, "the entry")
+        assert d.status()["stateMachine"] is None
+
+
 def test_offline_tools(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
     index = cluster.peers["d"].last_applied
     cluster.peers["d"].close()

@@ -19,6 +19,7 @@ from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient
+from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import DataSettings, Settings, WebMonitorSettings
 from zmqraft.protocol import LogEntry
 from zmqraft.server import build_peer
@@ -87,6 +88,22 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         )
         source = source_of(stack.enter_context(build_peer(outsider)))
         page.wait_for("4 is not a member", "If it was removed, stop it.")
+
+
+def test_marks_a_replica_that_is_cut_off(tmp_path: Path) -> None:
+    a_port, d_port, www_port = free_ports(3)
+    assert run_command("init", tmp_path, f"a=127.0.0.1:{a_port}", "--spare", f"d=127.0.0.1:{d_port}").returncode == 0
+    www = WebMonitorSettings(host="127.0.0.1", port=www_port)
+    with contextlib.ExitStack() as stack:
+        a, _ = (stack.enter_context(build_peer(load_settings(tmp_path / "cluster.yaml", id=each))) for each in "ad")
+        source = source_of(a)
+        stack.enter_context(serving(www, lambda: source))
+        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
+        page.wait_for("a is the leader", "Read replica", "Cut off from the leader")
+        wait_for(lambda: page.evaluate("document.querySelector('article.bad h2')?.innerText") == "d", "a red card")
+        take_screenshots(page, "replica-cut-off")
+        assert run_command("keys", "authorize", tmp_path / "keys/d").returncode == 0
+        wait_for(lambda: "Read replica" in (text := page.text()) and "Cut off" not in text, "the replica to follow")
 
 
 class Constant(StateMachineBase):

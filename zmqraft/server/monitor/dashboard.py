@@ -191,6 +191,7 @@ def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
             member["divergedFrom"] = names(others)
     if peer in cluster.read_replicas:
         member["isReplica"] = True
+        member["isCutOff"] = peer.id in cluster.cut_off_ids
     if (log := peer.log) is not None:
         copied = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()}
         member["status"] = copied | {

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from zmqraft.client import ClusterInfo, LogInfo
+from zmqraft.protocol.url import with_key
 from zmqraft.server.monitor.checks import damage_finding, run_checks
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster, probe_spares
+from zmqraft.server.monitor.source import catch_up_error
 from zmqraft.utils.monitor import REPAIRING, PeerResponse
 
 COMMIT_INDEX = 50_000
+SILENCE = "no leader responds"
+A_URL = with_key("tcp://a:1", "k")
 
 
 def response(peer_id: str, applied: int = COMMIT_INDEX, **status: Any) -> PeerResponse:
     log = LogInfo(peer_id == "a", "a", 1, 1, applied, applied, applied, 0, 0)
     status = {"clusterId": "ours", "lastApplied": applied, "commitIndex": applied, "authorizedKeys": None, **status}
-    config = ClusterInfo(log.is_leader, "a", ())
+    config = ClusterInfo(log.is_leader, "a", (("a", A_URL),))
     return PeerResponse(peer_id, f"tcp://{peer_id}:1", config, log, status=status, reported_id=peer_id)
 
 
@@ -28,7 +33,7 @@ def replica(lag: int = 0, problem: str | None = None, **status: Any) -> PeerResp
 
 
 def cluster_with(spare: PeerResponse) -> Cluster:
-    cluster = Cluster([response("a")], {"a": "tcp://a:1"}, "ours")
+    cluster = Cluster([response("a")], {"a": A_URL}, "ours")
     return probe_spares(cluster, {"d": spare.url}, lambda _: spare)
 
 
@@ -80,3 +85,73 @@ def test_damaged_replica_is_told_to_resync() -> None:
     finding = damage_finding(cluster_with(spare), "d", spare.status)
     assert finding is not None
     assert "move the data directory away" in finding.remedy
+
+
+def knowing(peer: PeerResponse, **members: str) -> PeerResponse:
+    """Return the response of a peer whose own configuration has these members."""
+    return replace(peer, config=ClusterInfo(False, None, tuple(members.items())))
+
+
+def without_leader(cluster: Cluster) -> Cluster:
+    peers = [replace(peer, log=peer.log and replace(peer.log, is_leader=False)) for peer in cluster.peers]
+    return replace(cluster, peers=peers)
+
+
+def remedy(cluster: Cluster, peer_id: str = "d") -> str:
+    (text,) = (finding.remedy for finding in findings(cluster) if finding.peers == (peer_id,))
+    return text
+
+
+@pytest.mark.parametrize(
+    ("failure", "advice"), [("timed_out", "firewalls from d to a"), ("key_refused", "authorize"), (None, "can reach")]
+)
+def test_link_tells_the_network_from_the_key(failure: str | None, advice: str) -> None:
+    links = {"a": {"failure": failure, "problem": failure}}
+    text = remedy(cluster_with(replica(problem=SILENCE, authorizedKeys="digest", links=links)))
+    assert advice in text
+    assert ("key" in text) == (failure == "key_refused")
+
+
+@pytest.mark.parametrize("members", [[], [response("a", clusterId=None)]], ids=["down", "without data"])
+def test_last_copy_is_no_stranger(members: list[PeerResponse]) -> None:
+    cluster = without_leader(Cluster([*members, replica(problem=SILENCE)], {"a": A_URL}))
+    assert not cluster.foreign_ids
+    assert not [finding for finding in findings(cluster) if "other cluster" in finding.kind]
+    assert members or "Quorum loss" in remedy(cluster)
+
+
+@pytest.mark.parametrize(
+    ("spare", "has_moved"),
+    [
+        (knowing(response("d"), a=A_URL, d="tcp://d:1"), False),
+        (knowing(replica(problem=SILENCE), a=with_key("tcp://old:1", "k")), True),
+        (knowing(replica(problem=SILENCE), a=with_key("tcp://a:1", "o")), False),
+        (knowing(replica(problem=SILENCE), former="tcp://former:1"), False),
+        (replica(clusterId="theirs"), False),
+    ],
+    ids=["missed its removal", "old address", "old key", "old members", "other cluster"],
+)
+def test_resync_is_advised_only_with_a_leader(spare: PeerResponse, has_moved: bool) -> None:
+    cluster = cluster_with(spare)
+    with_leader = remedy(cluster)
+    assert ("data directory away" in with_leader, "Quorum loss" in with_leader) == (True, False)
+    assert ("zmqraft data move -c FILE d" in with_leader) == has_moved
+    leaderless = remedy(without_leader(cluster))
+    assert ("data directory away" in leaderless, "Quorum loss" in leaderless) == (False, True)
+
+
+@pytest.mark.parametrize(("key", "has_moved"), [("b", True), ("o", False)])
+def test_member_that_stays_is_told_to_confirm_a_move(key: bytes, has_moved: bool) -> None:
+    members = {"a": A_URL, "b": with_key("tcp://b:1", "b")}
+    configured = members | {"b": with_key("tcp://new:1", key)}
+    cluster = Cluster([knowing(response("a"), **members)], members, "ours", configured=configured)
+    assert "data move" not in str(findings(cluster))
+    assert ("zmqraft data move -c FILE a" in str(findings(without_leader(cluster)))) == has_moved
+
+
+def test_replica_on_a_slow_link_still_follows() -> None:
+    cluster = cluster_with(replica(lag=7, problem="it is at least 9 s behind"))
+    assert cluster.describe_replicas() == "Read replicas: d lags by 7 entries."
+    assert [finding.kind for finding in findings(cluster)] == ["replica on a slow link"]
+    peer = Mock(**{"status.return_value": cluster.read_replicas[0].status, "engine.admission.is_restoring": False})
+    assert catch_up_error(peer, timeout=1) is None
