@@ -31,7 +31,7 @@ def scrub(address: ClusterAddress, member_ids: tuple[str, ...]) -> int:
 
     Exits with 1 if a peer has damage or cannot be scrubbed. A spare need not be running, unless you name it.
     """
-    cluster = address.probe_with_spares()
+    cluster = address.probe_with_spares(awaited_ids=member_ids)
     if not cluster.reachable and not cluster.read_replicas:
         raise RequestError("no peer responded; see zmqraft doctor")
     for member_id in member_ids:
@@ -41,6 +41,8 @@ def scrub(address: ClusterAddress, member_ids: tuple[str, ...]) -> int:
         member_ids = (*cluster.members, *sorted(cluster.spare_ids & cluster.zmqraft_copies.keys()))
         if sentence := cluster.describe_silent_spares():
             notice(sentence)
+        for spare_id in sorted(cluster.spare_ids & cluster.foreign_ids):
+            notice(f"{spare_id} was not scrubbed, because it has the data of another cluster; see zmqraft doctor")
     output = Output()
     exit_status = 0
     for member_id in member_ids:

@@ -41,7 +41,7 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool
     Needs a leader, unless --allow-lag is given. Requires the admin role. Fails if any member might be running
     zmq-raft, or if the state machine lacks snapshot() or restore().
     """
-    member = _find_peer(address.probe_with_spares(), member_id)
+    member = _find_peer(address.probe_with_spares(awaited_ids=[member_id]), member_id)
     _confirm_loss(member, yes)
     commit_index = 0 if allow_lag else _read_commit_index(address)
     attempt = new_request_id()

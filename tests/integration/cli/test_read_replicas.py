@@ -190,6 +190,12 @@ def test_snapshot(cluster: SteadyCluster, config: Path) -> None:
     assert count(d) == b"1"
 
 
+@pytest.mark.usefixtures("cluster")
+def test_named_replica_gets_the_full_timeout(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.cli.options.SPARE_TIMEOUT_S", 1e-6)
+    assert printed("scrub", "d", "-c", config, *TIMEOUT) == b"d has no damage.\n"
+
+
 @pytest.mark.quick
 def test_scrub(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
     scrub = ("scrub", "-c", config, *TIMEOUT)

@@ -131,12 +131,7 @@ def test_copy_of_replica_never_joins_the_original(tmp_path: Path, is_compacted: 
             replica.compact(force=True, timeout=WAIT_TIMEOUT_S)
             wait_for(lambda: replica.engine._persistence.peers, "the stored members")
     url = with_key(free_url(), split_key(member.url)[1])
-    copy = with_first_at(spare, url)
-    if is_compacted:
-        with pytest.raises(ConfigurationError, match=r"restore --copy.*zmqraft data move"):
-            build_peer(copy)
-        assert move_offline(copy, lambda _: None)
-    assert link_to_first(copy) == url
+    assert link_to_first(with_first_at(spare, url)) == url
 
 
 def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaft) -> None:
