@@ -35,7 +35,7 @@ settings.load_profile("default")
 
 _TESTS = Path(__file__).parent
 #: The tests in these folders are slow, unless they are marked as quick. Elsewhere, it is the other way around.
-_SLOW_FOLDERS = ("chaos", "docs", "fuzz", "integration", "interop", "model")
+_SLOW_FOLDERS = ("chaos", "docs", "drill", "fuzz", "integration", "interop", "model")
 #: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
 _SLOWEST = (
     "docs/test_site.py",

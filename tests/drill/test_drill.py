@@ -1,0 +1,36 @@
+"""Fixed sequences of the drill: the orders that have failed before, and each procedure at least once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from drill.procedures import PROCEDURES
+from drill.run import Step, replay
+
+SEQUENCES = {
+    "move while one is down": "plain 3 keys / start:d stop:c move:b@a start:c move:abc fill_disks:abc",
+    "move two of four": "objects 4 keys snapshots / move:cd@a start:e deploy snapshot:e upgrade recover:e",
+    "add a spare after rotations": "plain 3 keys / standby:e rotate:a@b burst rotate:c@b burst add:d@c add:e@a",
+    "add a replica after a rotation": "machine 3 keys / start:d rotate:a@b add:d@a scrub",
+    "resync a former member": "machine 3 keys / start:d add:d burst remove:d burst resync:d revoke:d",
+    "add a former member": "plain 3 keys / stop:b remove:b@a remove:c@a burst add:c remove:a add:b",
+    "replica knows no key": "plain 2 keys / start:c stop:c rotate:a@a rotate:b@a start:c",
+    "rollback": "machine 3 keys snapshots bootstrap / start:d deploy backup compact:b rollback restore",
+    "enable encryption": "objects 3 / start:d join:f replace:ad encrypt deploy rollback replace_disk:b",
+    "one member": "machine 1 / move_only_member:a grow:d set_members:ab second_disk:b transfer:d",
+    "undo a write": "objects 1 keys / start:b undo rotate:a blackout roll rotate_client",
+}
+
+
+@pytest.mark.parametrize("name", SEQUENCES)
+def test_sequence(name: str, tmp_path: Path) -> None:
+    report = replay(SEQUENCES[name], tmp_path)
+    if report.failure is not None:
+        pytest.fail(report.failure, pytrace=False)
+
+
+def test_sequences_have_every_procedure() -> None:
+    steps = [step for sequence in SEQUENCES.values() for step in sequence.partition("/")[2].split()]
+    assert {Step.parse(step).name for step in steps} == PROCEDURES.keys()
