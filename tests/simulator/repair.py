@@ -41,7 +41,8 @@ class SimulatedRepair:
         self._on_end = on_end
         settings = peer.settings
         state = RaftPersistence.open(settings.data.raft_path, peer_id=peer.id, cluster=settings.secret, fs=peer.disk)
-        self._repair = Repair(settings, state, error, Random(f"{cluster.seed} repair {cluster.now}"), peer.disk)
+        random = Random(f"{cluster.seed} repair {peer.id} {cluster.now}")
+        self._repair = Repair(settings, state, error, random, peer.disk)
         self.routing_id = self._repair.routing_id
         self.describe = self._repair.describe
         self._wakes_at = -1.0
