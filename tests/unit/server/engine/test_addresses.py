@@ -211,6 +211,15 @@ def test_outdated_file_or_report_revives_no_key(has_caught_up: bool) -> None:
             learner.check_trust()
 
 
+def test_report_of_a_removed_member_outlasts_the_link_to_it() -> None:
+    learner = Learner(History(Random(1)), 0, 0, has_caught_up=True)
+    learner.book.update({}, seeks_admission=False, has_leader=False)
+    learner.book.observe("a", MemberReport(ClusterConfiguration((("z", "tcp://z:1"),)), 9, 9, 9, False, CLUSTER_ID))
+    for _ in range(2):
+        learner.book.update({}, seeks_admission=False, has_leader=False)
+        assert [*learner.book.link_urls] == ["z"]
+
+
 def test_own_committed_configuration_outranks_an_earlier_report() -> None:
     history = History(Random(1))
     learner = Learner(history, 0, 0, has_caught_up=True)

@@ -293,7 +293,6 @@ class AddressBook:
         self.link_urls = {id: url for id, url in (urls | polled_urls).items() if id != raft.id}
         self.polled_urls = {id: url for id, url in self.link_urls.items() if id in polled_urls}
         self.member_urls = {id: url for id, url in self.link_urls.items() if id in members}
-        self._hints = {id: hint for id, hint in self._hints.items() if id in self.link_urls}
         self._end_moves()
         return True
 
