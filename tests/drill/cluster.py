@@ -98,7 +98,8 @@ class DrillCluster(ProcessCluster):
         self.listed: set[str] = set()
         self.release = 1
         self.has_keys = False
-        self._shared_settings = {"secret": SECRET, **_ELECTION_TIMEOUTS, **settings}
+        self.secret = SECRET
+        self._shared_settings = {**_ELECTION_TIMEOUTS, **settings}
         self._fork_server = self.enter_context(ForkServer())
         self._journal = self.enter_context((directory / "commands.log").open("w", buffering=1))
 
@@ -193,6 +194,7 @@ class DrillCluster(ProcessCluster):
         entries = {each: host.address.entry(each) for each, host in self.hosts.items()}
         section = {
             **self._shared_settings,
+            "secret": self.secret,
             "peers": [entry for each, entry in entries.items() if each in listed],
             "spares": [entry for each, entry in entries.items() if each not in listed],
             "data": {"path": str(path.parent / "data"), **self._shared_settings.get("data", {})},
@@ -287,7 +289,7 @@ class DrillCluster(ProcessCluster):
 
     def peer_client(self, peer_id: str) -> ZmqRaftPeerClient:
         keys = self.keys / "admin" if self.has_keys else None
-        return ZmqRaftPeerClient(self.hosts[peer_id].address.url, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S)
+        return ZmqRaftPeerClient(self.hosts[peer_id].address.url, secret=self.secret, keys=keys, timeout=WAIT_TIMEOUT_S)
 
     def leader(self) -> str:
         """Wait for a leader among the running members."""

@@ -690,13 +690,27 @@ class Operator:
             cluster.down(*cluster.running)
             cluster.wipe(*cluster.hosts)
             cluster.publish(cluster.members)
-            cluster.run_on(min(cluster.members), "restore", *options, backup.path)
+            has_new_secret = self._run_restore(min(cluster.members), *options, backup.path)
             cluster.release = backup.release
             undoes_upgrade = self.application.release == 3 and cluster.release < 3
             self.application.release = cluster.release
             self.application.acknowledged = backup.numbers[:]
             self._removed.clear()
-            self._start_new_cluster(min(cluster.members), spares, keeps_clients=not undoes_upgrade)
+            self._start_new_cluster(min(cluster.members), spares, keeps_clients=not (undoes_upgrade or has_new_secret))
+
+    def _run_restore(self, peer_id: str, *arguments: str | Path) -> bool:
+        """Run ``zmqraft restore``, and return whether it has demanded a new secret."""
+        cluster = self.cluster
+        status, output = cluster.attempt("restore", *arguments, "-c", cluster.config_of(peer_id), peer_id)
+        if status == 0:
+            return False
+        # A member that has never responded might be a Node.js peer.
+        assert "only a new secret" in output, output
+        self.advice_counts["new secret on the advice of restore"] += 1
+        cluster.secret = f"secret {next(self._serial)}"
+        cluster.publish()
+        cluster.run_on(peer_id, "restore", *arguments)
+        return True
 
     @procedure(_recoverable)
     def recover(self, survivor_id: str) -> None:

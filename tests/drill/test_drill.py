@@ -20,6 +20,7 @@ SEQUENCES = {
     "rollback": "machine 3 keys snapshots bootstrap / start:d deploy backup compact:b rollback restore",
     "enable encryption": "objects 3 / start:d join:f replace:ad encrypt deploy rollback replace_disk:b",
     "one member": "machine 1 / move_only_member:a grow:d set_members:ab second_disk:b transfer:d",
+    "restore needs a new secret": "plain 3 bootstrap / restore",
     "undo a write": "objects 1 keys / start:b undo rotate:a blackout roll rotate_client",
 }
 
