@@ -89,6 +89,8 @@ class Operator:
         self._outdated: set[str] = set()
         #: The time by which all clients know an address.
         self._learned_at: dict[Address, float] = {}
+        #: The time by which all clients know the exact members, also without the removed ones.
+        self._members_learned_at = 0.0
 
     def found(self, size: int, *, has_keys: bool, lacks_one: bool) -> None:
         """Start a new cluster, whose file lists two spares. With ``lacks_one``, the last member is absent."""
@@ -199,13 +201,16 @@ class Operator:
 
     def _record_addresses(self) -> None:
         later = time.monotonic() + _CLIENT_REFRESH_S
-        self._learned_at = {each: self._learned_at.get(each, later) for each in self.cluster.member_addresses.values()}
+        addresses = set(self.cluster.member_addresses.values())
+        if addresses != self._learned_at.keys():
+            self._members_learned_at = later
+        self._learned_at = {each: self._learned_at.get(each, later) for each in addresses}
 
-    def _let_clients_learn(self, ids: Iterable[str], count: int = 1) -> None:
-        """Wait until the clients know ``count`` of these members, before the others go away."""
+    def _let_clients_learn(self, ids: Iterable[str]) -> None:
+        """Wait until the clients know one of these members, before the others go away."""
         self._record_addresses()
-        times = sorted(self._learned_at[self.cluster.hosts[each].address] for each in ids)
-        time.sleep(max(0.0, max(times[:count], default=0.0) - time.monotonic()))
+        times = [self._learned_at[self.cluster.hosts[each].address] for each in ids]
+        time.sleep(max(0.0, min(times, default=0.0) - time.monotonic()))
 
     # --- choices ------------------------------------------------------------------------------------------------------
 
@@ -730,7 +735,8 @@ class Operator:
     def _prepare_clients_for_new_cluster(self) -> None:
         """Clients of objects switch to the new cluster only if it has a majority of the members that they know."""
         if self.cluster.layer == "objects":
-            self._let_clients_learn(self.cluster.members, len(self.cluster.members))
+            self._record_addresses()
+            time.sleep(max(0.0, self._members_learned_at - time.monotonic()))
 
     def _start_new_cluster(self, first_id: str, spares: Iterable[str], *, keeps_clients: bool = True) -> None:
         cluster = self.cluster
