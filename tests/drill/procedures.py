@@ -289,7 +289,10 @@ class Operator:
         # security.md, "After a missed membership change"
         if is_member and known != others:
             cluster.copy_config(peer_id, cluster.members)
-        if is_member and known.keys() == others.keys() and all(known[each].key != others[each].key for each in known):
+        knows_no_key = known.keys() == others.keys() and all(known[each].key != others[each].key for each in known)
+        # security.md, "Enabling encryption"
+        has_missed_encryption = cluster.has_keys and any(address.key is None for address in host.known.values())
+        if (is_member and knows_no_key) or has_missed_encryption:
             cluster.wipe(peer_id)
         # operations.md, "Changing addresses"
         elif cluster.has_keys and known and all(known[each].endpoint != others[each].endpoint for each in known):
