@@ -94,15 +94,14 @@ def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.slow
 def test_process_starts_while_only_member_is_corrupted() -> None:
-    """This seed shrinks the cluster to one member. Some of the further corruptions hit that member."""
-    seed = 996521423
-    drawn = run_seed(seed, workload=OBJECTS).faults
-    for number in range(50):
-        result = run_seed(seed, [*drawn, Fault("state corruption", 0.2, 0, 0, number)], workload=OBJECTS)
+    """The cluster shrinks to one member, just after several replicas were corrupted."""
+    corruptions = [Fault("state corruption", 0.39, 0, 0, number) for number in range(12)]
+    for seed in range(30, 130):
+        result = run_seed(seed, [Fault("membership change", 0.4, 0, 1, seed), *corruptions], workload=OBJECTS)
         assert result.violation is None, result.message
         if result.counts["refused starts"]:
             return
-    pytest.fail("The seed no longer reaches this case. Search for another.")
+    pytest.fail("The seeds no longer reach this case. Search for another.")
 
 
 def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str:
