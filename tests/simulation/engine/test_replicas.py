@@ -536,6 +536,17 @@ class TestMembership:
         cluster.start(replica.id)
         cluster.run_until(lambda: replica.role == "follower", 10.0)
 
+    def test_stopped_spares_do_not_delay_a_promotion(self) -> None:
+        """The learner adopts the cluster id before it has the snapshot. That resets its links, and its search."""
+        cluster = with_spares("456789", size=1)
+        cluster.start("1")
+        index = cluster.commit(b"first")
+        leader = cluster.leader()
+        call(cluster, leader, lambda: leader.compact(index))
+        cluster.request_change("1", "14")
+        cluster.start("4")
+        cluster.run_until(lambda: cluster.peers["4"].role == "follower", 4.0)
+
     def test_replica_is_admitted_before_it_becomes_a_member(self) -> None:
         cluster, leader, replica = following()
         cluster.request_change(leader.id, "1234")
