@@ -17,7 +17,7 @@ SEQUENCES = {
     "resync a former member": "machine 3 keys / start:d add:d burst remove:d burst resync:d revoke:d",
     "add a former member": "plain 3 keys / stop:b remove:b@a remove:c@a burst add:c remove:a add:b",
     "replica knows no key": "plain 2 keys / start:c stop:c rotate:a@a rotate:b@a start:c",
-    "rollback": "machine 3 keys snapshots bootstrap / start:d deploy backup compact:b rollback restore",
+    "rollback": "machine 3 keys snapshots bootstrap / snapshot:a start:d deploy backup compact:b rollback restore",
     "enable encryption": "objects 3 / start:d join:f replace:ad encrypt deploy rollback replace_disk:b",
     "one member": "machine 1 / move_only_member:a grow:d set_members:ab second_disk:b transfer:d",
     "restore needs a new secret": "plain 3 bootstrap / restore",
