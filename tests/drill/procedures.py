@@ -296,10 +296,26 @@ class Operator:
             cluster.wipe(peer_id)
         # operations.md, "Changing addresses"
         elif cluster.has_keys and known and all(known[each].endpoint != others[each].endpoint for each in known):
-            cluster.run_on(peer_id, "data", "move")
-        cluster.up(peer_id)
+            cluster.attempt("data", "move", "-c", cluster.config_of(peer_id), peer_id)
+        self._start_on_advice(peer_id)
         cluster.wait_ready(peer_id)
         self._outdated.discard(peer_id)
+
+    def _start_on_advice(self, peer_id: str) -> None:
+        """Start a peer. It refuses if all the members in its data have moved, even if they have left since."""
+        cluster = self.cluster
+        try:
+            cluster.up(peer_id)
+        except AssertionError as error:
+            if not self._has_missed_a_change(peer_id) or "the address of peer" not in str(error):
+                raise
+            cluster.kill(peer_id)
+            if RESYNC_REMEDY in str(error):
+                self.advice_counts["resync on the advice of the peer"] += 1
+                self.resync(peer_id)
+            else:
+                self.advice_counts["data move on the advice of the peer"] += 1
+                self._confirm_move(peer_id)
 
     @procedure(_stoppable, 2)
     def stop(self, peer_id: str) -> None:
@@ -601,7 +617,23 @@ class Operator:
 
     @procedure(_with_snapshots, 1.5)
     def snapshot(self, peer_id: str) -> None:
-        self.cluster.operate("snapshot", peer_id)
+        cluster = self.cluster
+        status, output = cluster.attempt("snapshot", peer_id, *cluster.options)
+        if status == 0:
+            return
+        # Without keys, a member that this peer has never reached might be a Node.js peer.
+        down = sorted(cluster.members - cluster.running.keys())
+        assert "start all members with zmqraft" in output, output
+        assert down, output
+        assert not cluster.has_keys, output
+        self.advice_counts["start on the advice of snapshot"] += 1
+        for member_id in down:
+            self.start(member_id)
+        wait_until_fine(lambda: self._snapshot_problem(peer_id))
+
+    def _snapshot_problem(self, peer_id: str) -> str | None:
+        status, output = self.cluster.attempt("snapshot", peer_id, *self.cluster.options)
+        return output if status else None
 
     @procedure(lambda self: self._with_snapshots() if self.cluster.layer == "machine" else [], 0.7)
     def compact(self, peer_id: str) -> None:
