@@ -19,12 +19,11 @@ from support.command import (
 )
 from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_settings, wait_for
 from support.tcp_proxy import Links
-from zmqraft.api import SnapshotBase, StateMachineBase
+from support.totals import Totals
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol import LogEntry
 from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.monitor.checks import run_checks
@@ -32,17 +31,6 @@ from zmqraft.server.monitor.probe import probe_cluster
 from zmqraft.server.offline.move import move_offline
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import PeerResponse, query_peers
-
-
-class Stateless(StateMachineBase):
-    def apply(self, entry: LogEntry) -> None:
-        pass
-
-    def snapshot(self) -> bytes:
-        return b"state"
-
-    def restore(self, snapshot: SnapshotBase) -> None:
-        pass
 
 
 def config_at(directory: Path, address: str, peer: ZmqRaft) -> Path:
@@ -104,6 +92,7 @@ def link_to_first(settings: Settings) -> str:
         return peer.settings.link_urls(peer.engine.link_urls)["1"]
 
 
+@pytest.mark.quick
 def test_member_that_stays_confirms_the_move_of_another(tmp_path: Path) -> None:
     """Only after the confirmation does it connect to the new address, and never with another key."""
     first, second = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
@@ -124,8 +113,8 @@ def test_copy_of_replica_never_joins_the_original(tmp_path: Path, is_compacted: 
     both = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
     member, spare = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in both)
     with SteadyCluster() as cluster:
-        _, replica = (cluster.add(each, Stateless()) for each in (member, spare))
-        replica.apply(b"x", timeout=WAIT_TIMEOUT_S)
+        _, replica = (cluster.add(each, Totals()) for each in (member, spare))
+        replica.apply(b"1", timeout=WAIT_TIMEOUT_S)
         wait_for(lambda: replica.engine.has_joined, "the replica")
         if is_compacted:
             replica.compact(force=True, timeout=WAIT_TIMEOUT_S)

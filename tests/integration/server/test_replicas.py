@@ -175,6 +175,7 @@ def test_replicates_objects_with_the_key_of_a_reader(tmp_path: Path) -> None:
             replica.apply(stores["b"].put, "color", "blue")
 
 
+@pytest.mark.quick
 def test_replica_that_has_caught_up_distrusts_spares_after_a_restart(tmp_path: Path) -> None:
     member, replica = with_spare(tmp_path, "reader")
     other = PeerAddress("3", with_key(free_url(), key_of_peer(tmp_path / "keys" / "3").public))

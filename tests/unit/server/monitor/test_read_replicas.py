@@ -113,7 +113,7 @@ def test_link_tells_the_network_from_the_key(failure: str | None, advice: str) -
 
 
 @pytest.mark.parametrize("members", [[], [response("a", clusterId=None)]], ids=["down", "without data"])
-def test_last_copy_is_no_stranger(members: list[PeerResponse]) -> None:
+def test_last_running_replica_is_not_reported_as_another_cluster(members: list[PeerResponse]) -> None:
     cluster = without_leader(Cluster([*members, replica(problem=SILENCE)], {"a": A_URL}))
     assert not cluster.foreign_ids
     assert not [finding for finding in findings(cluster) if "other cluster" in finding.kind]
