@@ -547,6 +547,16 @@ class TestMembership:
         cluster.start("4")
         cluster.run_until(lambda: cluster.peers["4"].role == "follower", 4.0)
 
+    def test_new_replica_asks_the_members_for_the_leader_before_any_spare(self) -> None:
+        cluster = with_spares("45")
+        cluster.start(*"1234")
+        cluster.commit(b"first")
+        cluster.crash("1")
+        cluster.run(2.0)
+        cluster.start("5")
+        await_data(cluster, cluster.peers["5"], b"first", 3.0)
+        assert "4" not in {target for source, target, _ in cluster.sent if source == "5"}
+
     def test_replica_is_admitted_before_it_becomes_a_member(self) -> None:
         cluster, leader, replica = following()
         cluster.request_change(leader.id, "1234")
