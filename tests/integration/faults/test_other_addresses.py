@@ -108,7 +108,9 @@ def test_member_that_stays_confirms_the_move_of_another(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_copy_of_replica_never_joins_the_original(tmp_path: Path, is_compacted: bool) -> None:
+def test_copy_of_replica_never_joins_the_original(
+    tmp_path: Path, is_compacted: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     create_key(tmp_path / "keys" / "2", "writer")
     both = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
     member, spare = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in both)
@@ -121,6 +123,22 @@ def test_copy_of_replica_never_joins_the_original(tmp_path: Path, is_compacted: 
             wait_for(lambda: replica.engine._persistence.peers, "the stored members")
     url = with_key(free_url(), split_key(member.url)[1])
     assert link_to_first(with_first_at(spare, url)) == url
+    assert ("update the list of peers" in caplog.text) == is_compacted
+
+
+def test_copy_of_replica_needs_an_address_for_every_member(tmp_path: Path) -> None:
+    """It would reach the original cluster through the member that its file omits."""
+    *members, spare = (
+        replace(each, peers=each.peers[:2], spares=each.peers[2:]) for each in cluster_settings(tmp_path, 3)
+    )
+    with SteadyCluster() as cluster:
+        *_, replica = (cluster.add(each, Totals()) for each in (*members, spare))
+        replica.apply(b"1", timeout=WAIT_TIMEOUT_S)
+        wait_for(lambda: replica.engine.has_joined, "the replica")
+        replica.compact(force=True, timeout=WAIT_TIMEOUT_S)
+        wait_for(lambda: replica.engine._persistence.peers, "the stored members")
+    with pytest.raises(ConfigurationError, match="If the data is a copy"):
+        link_to_first(with_first_at(replace(spare, peers=spare.peers[:1]), free_url()))
 
 
 def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaft) -> None:
