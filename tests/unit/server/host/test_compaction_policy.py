@@ -69,3 +69,14 @@ def test_retry_waits_for_a_minute_but_for_no_turn() -> None:
     policy = policy_of(101)
     policy.on_failed(RuntimeError(), begun_at=0.0)
     assert [policy.take_due_snapshot(now) for now in (59.0, 60.0)] == [False, True]
+
+
+def test_unwritten_part_of_a_snapshot_stays_reserved() -> None:
+    """Otherwise, a burst of writes could take that space, and the snapshot would then fill the disk."""
+    size = 64 << 20
+    policy = policy_of(150, **{"log.snapshot.size": size, "disk.shortage": None})
+    policy.on_write_begun()
+    assert policy.reserved_size(has_job=True, is_between_jobs=False) == size
+    chunks = policy.counted([bytes(1000)] * 2)
+    assert [size - policy.reserved_size(has_job=True, is_between_jobs=False) for _ in chunks] == [1000, 2000]
+    assert policy.reserved_size(has_job=True, is_between_jobs=False) == 0
