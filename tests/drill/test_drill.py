@@ -16,6 +16,7 @@ SEQUENCES = {
     "add a replica after a rotation": "machine 3 keys / start:d rotate:a@b add:d@a scrub",
     "resync a former member": "machine 3 keys / start:d add:d burst remove:d burst resync:d revoke:d",
     "add a former member": "plain 3 keys / stop:b remove:b@a remove:c@a burst add:c remove:a add:b",
+    "add a revoked replica": "plain 1 keys / replace:ac start:b revoke:b rotate:c add:b",
     "replica knows no key": "plain 2 keys / start:c stop:c rotate:a@a rotate:b@a start:c",
     "rollback": "machine 3 keys snapshots bootstrap / snapshot:a start:d deploy backup compact:b rollback restore",
     "enable encryption": "objects 3 / start:d join:f replace:ad encrypt deploy rollback replace_disk:b",

@@ -812,7 +812,7 @@ class TestFormerMembers:
         cluster.start(former.id)
         request_id = cluster.request_change(leader.id, "123", expected=members)
         cluster.run(10.0)
-        assert f"{former.id} was a member before" in str(cluster.change_result(request_id))
+        assert f"applies to {former.id}, resync it" in str(cluster.change_result(request_id))
         assert leader.members == members
 
 

@@ -157,9 +157,10 @@ class Promotion:
                 f"a quorum would need {', '.join(sorted(missing))}, which is unreachable or not admitted; "
                 "start new peers and remove dead members first"
             )
-        if former := sorted(missing_new & raft.removed):
+        if missing_new:
             reason += (
-                f". {', '.join(former)} was a member before, so its data may have only outdated keys and addresses. If "
-                f"it is running, resync it with the current configuration file: {RESYNC_REMEDY}"
+                ". The data of a former member or a read replica may have only outdated keys and addresses. If that "
+                f"applies to {', '.join(sorted(missing_new))}, resync it with the current configuration file: "
+                f"{RESYNC_REMEDY}"
             )
         raise ChangeRejectedError("Error", reason)
