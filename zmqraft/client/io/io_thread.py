@@ -1,7 +1,7 @@
 """The I/O thread of a blocking client.
 
 Only this thread may access the *session*, which holds the client's requests. Other threads submit functions with
-`IoThread.call`, and wait for a future or a `ThreadSignal`.
+`IoThread.call`, and wait for a `ThreadWaiter`, a future or a `ThreadSignal`.
 
 Much of this module guards against POSIX signals. Python runs a signal handler in the main thread, between any two
 bytecodes. The handler may raise KeyboardInterrupt there, or use the client while the interrupted code holds a lock.
@@ -36,7 +36,7 @@ from zmqraft._process import (
 )
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.requester import RequestFutureBase
+from zmqraft.client.io.requester import CallQueue, RequestFutureBase
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
@@ -78,6 +78,16 @@ def abandoned_call_error(message: str, request_id: bytes | None) -> RuntimeError
     error = RuntimeError(message)
     vars(error)["request_id"] = request_id
     return error
+
+
+def _check_handler_wait(call: RequestFutureBase, waited: float) -> None:
+    """End a signal handler's long wait. The I/O thread may need the lock of a future that interrupted code holds."""
+    if waited > HANDLER_WAIT_S and in_signal_handler():
+        raise abandoned_call_error(
+            f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s, and the request may still take "
+            "effect; make this call after the handler returns",
+            call.sent_request_id(),
+        )
 
 
 class _InterruptSafeCondition(threading.Condition):
@@ -142,12 +152,7 @@ class RequestFuture(RequestFutureBase, Future[_T]):
             has_time_left = waited < limit
             if not has_time_left:
                 break
-            if waited > HANDLER_WAIT_S and in_signal_handler():
-                raise abandoned_call_error(
-                    f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s, and the request may still take "
-                    "effect; make this call after the handler returns",
-                    self.sent_request_id(),
-                )
+            _check_handler_wait(self, waited)
             if self._pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
                 self._pending.release()  # Other threads may be waiting, too.
         # This returns the result, or raises the request's error or TimeoutError, without waiting.
@@ -158,6 +163,64 @@ class RequestFuture(RequestFutureBase, Future[_T]):
 
     def set_exception(self, exception: BaseException | None) -> None:
         complete(self, error=exception)
+
+
+class ThreadWaiter(RequestFutureBase):
+    """The outcome of a blocking call, for the one thread that waits for it. This is much cheaper than a future."""
+
+    def __init__(self, driver: IoThread) -> None:
+        self._driver = driver
+        self._is_done = False
+        self._result: Any = None
+        self._error: BaseException | None = None
+        # Held until the outcome is known. `wait` acquires it.
+        self._pending = threading.Lock()
+        self._pending.acquire()
+
+    def done(self) -> bool:
+        """Return whether the call has its outcome, or its caller has given up."""
+        return self._is_done
+
+    def set_result(self, result: Any, /) -> None:
+        if not self._is_done:
+            self._result = result
+            self._is_done = True
+            self._driver.on_release(self)
+            self._pending.release()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        if not self._is_done:
+            self._error = exception
+            self.set_result(None)
+
+    def wait(self, *, limits_signal_handlers: bool = True) -> Any:
+        """Return the call's result, or raise its error. If the wait is interrupted, cancel the call."""
+        try:
+            started_at = time.monotonic()
+            while not self._pending.acquire(True, SIGNAL_CHECK_INTERVAL_S):
+                if limits_signal_handlers:
+                    _check_handler_wait(self, time.monotonic() - started_at)
+        except BaseException:
+            self._is_done = True
+            self.cancel_request()
+            raise
+        finally:
+            self._driver.on_resume(self)
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # Its traceback refers to this object, which would be a reference cycle.
+
+
+def begin_call(queue: CallQueue, data: object, request_id: bytes | None, timeout: float | None) -> ThreadWaiter:
+    """Queue a blocking call, whose caller must then wait for it at once. The errors are those of `CallQueue.submit`."""
+    driver: Any = queue.driver
+    waiter = ThreadWaiter(driver)
+    if request_id or not queue.put_seated(data, timeout, waiter):
+        run(queue.submit(data, request_id, timeout, waiter))
+    return waiter
 
 
 class ThreadSignal:
@@ -240,6 +303,8 @@ class IoThread(Driver):
         self._wakeup: _PollInterrupt | None = _PollInterrupt()
         self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
+        # Whether the thread is in a poll that may block, or about to begin one; see `_poll`.
+        self._may_sleep = False
         self._close_error = ClosedError("the client was closed")
         # The *released* waiters: blocked calls that have received their result, but whose threads have not run yet.
         self._released: set[object] = set()
@@ -323,7 +388,9 @@ class IoThread(Driver):
         wakeup = self._wakeup
         if wakeup is None:
             return False
-        wakeup.set()
+        # Sending the byte releases the GIL, which would let the thread run before the other callers have joined.
+        if self._may_sleep:
+            wakeup.set()
         return True
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
@@ -404,10 +471,16 @@ class IoThread(Driver):
             self._poller.modify(connection.socket, events)
 
     def _poll(self, timeout_s: float) -> None:
+        # This sets the flag before it looks for work, and callers add their work before they read the flag. So at least
+        # one of them sees the other's change. Released callers are about to make their next calls.
+        self._may_sleep = len(self._released) <= 1
+        if self._commands or self._closing or not self._may_sleep:
+            timeout_s = 0.0
         timeout_s = min(max(timeout_s, 0.0), _POLL_MAX_S)
-        timeout_ms = math.ceil(timeout_s * 1000)
+        events = self._poller.poll(math.ceil(timeout_s * 1000))
+        self._may_sleep = False
         # The poller returns ZeroMQ sockets, and file descriptors: that of the wakeup, and those of connection monitors.
-        for polled, _ in self._poller.poll(timeout_ms):
+        for polled, _ in events:
             if not isinstance(polled, int):
                 self.receive(time.monotonic())
             elif polled == self._wakeup_fd and self._wakeup is not None:

@@ -162,6 +162,8 @@ class CallQueue:
         self._item_name = item_name
         self._needs_leader = needs_leader
         self._seats: deque[None] = deque()
+        # The number of calls that the last run of `send_queued` has found.
+        self._last_sent_count = 0
         # The calls of the tasks that wait for capacity, or have not resumed since they got it, by their futures.
         self._blocked: OrderedDict[RequestFutureBase, Update] = OrderedDict()
         self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
@@ -234,9 +236,10 @@ class CallQueue:
             return
         else:
             await limit.acquire(size, deadline)
-        # There are as many new seats as queued calls, so a lone call pays nothing.
-        if self.queued and not self._seats:
-            self._seats.extend([None] * limit.take_free(len(self.queued), _SEAT_SIZE))
+        # This batch will probably be as large as the last one, or else it may double. A lone call pays nothing.
+        expected_count = max(len(self.queued), self._last_sent_count - 1)
+        if expected_count > 0 and not self._seats:
+            self._seats.extend([None] * limit.take_free(expected_count, _SEAT_SIZE))
         self.put(update)
 
     async def _put_in_turn(self, update: Update, size: int) -> None:
@@ -283,6 +286,7 @@ class CallQueue:
     def send_queued(self, now: float) -> None:
         """Send all queued updates."""
         self._send_count += 1
+        self._last_sent_count = len(self.queued)
         while self.queued:
             updates: list[Update] = []
             # The queue can become empty at any time, because `put` takes its update back if the client is closed.

@@ -27,10 +27,9 @@ from typing import Any, Final
 
 import zmq
 
-from zmqraft._process import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.io_thread import IoThread, ThreadWaiter
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import RemoteProtocolError
@@ -344,32 +343,6 @@ class BlockingPath(DirectPath):
         return True
 
 
-class _BlockingSink:
-    """The `Sink` of a blocking call. The caller waits by acquiring ``lock``, which is held until the call is done."""
-
-    __slots__ = ("driver", "error", "is_done", "lock", "result")
-
-    def __init__(self, driver: IoThread) -> None:
-        self.driver = driver
-        self.is_done = False
-        self.error: BaseException | None = None
-        self.lock = threading.Lock()
-        self.lock.acquire()
-
-    def done(self) -> bool:
-        return self.is_done
-
-    def set_result(self, result: Any, /) -> None:
-        self.result = result
-        self.is_done = True
-        self.driver.on_release(self)
-        self.lock.release()
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        self.error = exception
-        self.set_result(None)
-
-
 class CallThread(IoThread):
     """The I/O thread of a blocking `Peer`, `Observer` or `Client`. See `ChannelDriver`."""
 
@@ -388,16 +361,8 @@ class CallThread(IoThread):
         outcome = await self.direct_path.run(call)
         if isinstance(outcome, bytes):
             return outcome
-        waiter = _BlockingSink(self)
+        waiter = ThreadWaiter(self)
         call.sink = waiter
         self.call(outcome)
-        try:
-            while not waiter.lock.acquire(timeout=SIGNAL_CHECK_INTERVAL_S):
-                pass
-        finally:
-            # If a signal handler has interrupted the wait, this tells the session that the caller has given up.
-            waiter.is_done = True
-            self.on_resume(waiter)
-        if waiter.error is not None:
-            raise waiter.error
-        return waiter.result
+        # This thread completes no futures, so the code that a signal handler has interrupted cannot block it.
+        return waiter.wait(limits_signal_handlers=False)
