@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 import zlib
+from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from zmqraft.constants import RESULT_SIZE_MAX
 from zmqraft.errors import CommandError, RequestError
@@ -39,24 +39,20 @@ def checked(value: object, what: str) -> Result:
     return bytes(value)
 
 
-class _Batch(NamedTuple):
-    """The results of consecutive entries."""
-
-    first_index: int
-    last_index: int
-    #: None if each result is None.
-    results: Sequence[Result] | None
-    #: The approximate bytes of memory.
-    size: int
-
-
 class ResultCache:
     """The results of the most recently applied entries. Only one thread may add them, but any may read them."""
 
     def __init__(self, size_max: int = CACHE_SIZE_MAX) -> None:
         self._size_max = size_max
         self._lock = threading.Lock()
-        self._batches: list[_Batch] = []
+        # Each of these columns has one item per batch of consecutive entries. With an object for each of 100,000
+        # batches, a full garbage collection would take tens of milliseconds. The collector ignores tuples of bytes.
+        self._first_indexes = array("q")
+        self._last_indexes = array("q")
+        # The approximate bytes of memory.
+        self._sizes = array("q")
+        # None if each result is None.
+        self._results: list[tuple[Result, ...] | None] = []
         self._size = 0
         # The first entry after the latest gap, which a snapshot leaves.
         self._gapless_from = 0
@@ -70,38 +66,40 @@ class ResultCache:
         if values is not None:
             results, content_size = _checked_batch(first_index, values)
             size += content_size + _RESULT_OVERHEAD * len(results)
-        batches = self._batches
         with self._lock:
-            if batches and batches[-1].last_index + 1 != first_index:
-                self._gapless_from = first_index
-            if results is None and batches:
-                # Adjacent batches without results are merged, so they take no further memory.
-                previous = batches[-1]
-                if previous.results is None and previous.last_index + 1 == first_index:
-                    batches[-1] = _Batch(previous.first_index, last_index, None, size)
+            if self._results:
+                if self._last_indexes[-1] + 1 != first_index:
+                    self._gapless_from = first_index
+                elif results is None and self._results[-1] is None:
+                    # Adjacent batches without results are merged, so they take no further memory.
+                    self._last_indexes[-1] = last_index
                     return None
             if self._size + size > self._size_max:
                 self._evict(size)
-            batches.append(_Batch(first_index, last_index, results, size))
+            self._first_indexes.append(first_index)
+            self._last_indexes.append(last_index)
+            self._sizes.append(size)
+            self._results.append(results)
             self._size += size
             self.added_size += size
         return results
 
     def _evict(self, needed_size: int) -> None:
-        """Drop the oldest batches. Free a sixteenth more than is needed, because each eviction moves the whole list."""
+        """Drop the oldest batches. Free a sixteenth more than is needed, because each eviction moves the columns."""
         target = self._size_max * 15 // 16 - needed_size
         count = 0
-        while count < len(self._batches) and self._size > target:
-            self._size -= self._batches[count].size
+        while count < len(self._sizes) and self._size > target:
+            self._size -= self._sizes[count]
             count += 1
-        del self._batches[:count]
+        for column in (self._first_indexes, self._last_indexes, self._sizes, self._results):
+            del column[:count]
 
     def indexes(self) -> range:
         """Return the indexes of the latest consecutive entries whose results are in the cache."""
         with self._lock:
-            if not self._batches:
+            if not self._results:
                 return range(0)
-            return range(max(self._batches[0].first_index, self._gapless_from), self._batches[-1].last_index + 1)
+            return range(max(self._first_indexes[0], self._gapless_from), self._last_indexes[-1] + 1)
 
     def checksum(self, first_index: int, last_index: int) -> int | None:
         """Return the checksum of the results of a range of applied entries, or None unless all are in `indexes`."""
@@ -117,14 +115,14 @@ class ResultCache:
         results: list[Result] = []
         index = first_index  # The first entry that is not in `results` yet.
         with self._lock:
-            batches = self._batches
-            position = bisect_left(batches, first_index, key=attrgetter("last_index"))
-            while position < len(batches) and index <= last_index:
-                first, last, known, _ = batches[position]
+            position = bisect_left(self._last_indexes, first_index)
+            while position < len(self._results) and index <= last_index:
+                first = self._first_indexes[position]
+                known = self._results[position]
                 if first > last_index:
                     break
                 start = max(first, index)
-                stop = min(last, last_index) + 1
+                stop = min(self._last_indexes[position], last_index) + 1
                 results += [FORGOTTEN] * (start - index)
                 if known is None:
                     results += [None] * (stop - start)
@@ -136,15 +134,15 @@ class ResultCache:
         return results
 
 
-def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[list[Result], int]:
+def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[tuple[Result, ...], int]:
     """Return the results for the values of consecutive entries, and their total size."""
     # A fast path without a Python loop: all values are bytes or None, and even their total size is within the limit.
     if VALUE_TYPES.issuperset(map(type, values)):
         size = sum(map(len, filter(None, values)))
         if size <= RESULT_SIZE_MAX:
-            return [*values], size
+            return tuple(values), size
     results = [checked(value, f"entry {index} was applied") for index, value in enumerate(values, first_index)]
-    return results, sum(map(size_of, results))
+    return tuple(results), sum(map(size_of, results))
 
 
 def fitting(results: list[Result]) -> list[Result]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 from random import Random
 from typing import Any
@@ -27,6 +28,18 @@ def test_checksum_depends_only_on_results() -> None:
     assert checksum([b"a", None, CommandError("old")]) == checksum([b"a"], None, [CommandError("new")]) == 0xCF69A69
     different: list[list[Any]] = [[b"a", b""], [b"", b"a"], [b"a", None], [b"a", CommandError("")], [b"a", b"\0"]]
     assert len({*map(checksum, different)}) == len(different)
+
+
+def test_cache_gives_the_garbage_collector_no_work() -> None:
+    gc.collect()
+    count = len(gc.get_objects())
+    cache = ResultCache()
+    for index in range(1, 10_001):
+        cache.add(index, index, [b"%d" % index if index % 2 else CommandError("refused")])
+    # A nested tuple may need a second collection to become untracked.
+    gc.collect()
+    gc.collect()
+    assert len(gc.get_objects()) < count + 1000
 
 
 def test_range_with_forgotten_result_has_no_checksum() -> None:
