@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -112,7 +113,13 @@ def test_word_counter_variants() -> None:
     class Words(names["VersionedWords"]):
         apply = names["apply"]
         snapshot = names["snapshot"]
+        restore = names["restore"]
 
+    original, copy = Words(), Words()
+    original.counts.update(map(str, range(1234)))
+    copy.counts["outdated"] = 1
+    copy.restore(Mock(chunks=original.snapshot))
+    assert copy.counts == original.counts
     first, rejected, second = check_state_machine(Words, [b"tea", b"\xff", b"tea"])
     assert (first, second) == (b"1", b"2")
     assert isinstance(rejected, zmqraft.CommandError)
