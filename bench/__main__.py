@@ -18,19 +18,14 @@ from bench.scenarios.calls import calls
 from bench.scenarios.check import check
 from bench.scenarios.compare import compare
 from bench.scenarios.distance import distance
-from bench.scenarios.floods import floods
 from bench.scenarios.goals import goals
 from bench.scenarios.large import large
-from bench.scenarios.log import log
-from bench.scenarios.monitoring import monitoring
 from bench.scenarios.pipelining import pipelining
-from bench.scenarios.profiling import profile
 from bench.scenarios.resources import idle, memory
 from bench.scenarios.retention import long_log
 from bench.scenarios.scale import scale
-from bench.scenarios.snapshots import catch_up, snapshot_latency
+from bench.scenarios.snapshots import snapshot_latency
 from bench.scenarios.streaming import streaming
-from bench.scenarios.subscribers import subscribers
 from bench.scenarios.sustained import sustained
 from bench.scenarios.sweep import sweep
 from bench.scenarios.wheel import wheel
@@ -45,25 +40,19 @@ cli = click.Group(
         aging,
         builds,
         calls,
-        catch_up,
         check,
         compare,
         distance,
-        floods,
         goals,
         idle,
         install_zmq_raft,
         large,
-        log,
         long_log,
         memory,
-        monitoring,
         pipelining,
-        profile,
         scale,
         snapshot_latency,
         streaming,
-        subscribers,
         sustained,
         sweep,
         wheel,

@@ -6,23 +6,16 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from zmqraft.client import ZmqRaftClient
-
 
 class Latencies(list[float]):
     """The latencies of updates in milliseconds."""
 
-    def percentile(self, percent: int) -> float:
-        return sorted(self)[len(self) * percent // 100]
+    def percentile(self, percent: float) -> float:
+        return sorted(self)[int(len(self) * percent / 100)]
 
     def __str__(self) -> str:
         p50, p99 = self.percentile(50), self.percentile(99)
         return f"{len(self)} updates, p50 {p50:.2f} ms, p99 {p99:.2f} ms, max {max(self):.1f} ms"
-
-
-def sequential_updates(client: ZmqRaftClient, done: Callable[[], bool]) -> Latencies:
-    """Send updates of 128 bytes one at a time until ``done()``, and at least one."""
-    return sequential_calls(lambda: client.request_update(None, bytes(128)), done)
 
 
 def sequential_calls(call: Callable[[], object], done: Callable[[], bool]) -> Latencies:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import zmqraft
 from bench import CHECKOUT
@@ -209,27 +209,6 @@ def wait_until(condition: Callable[[], Any], what: str, processes: Sequence[Proc
             raise BenchError(f"timed out waiting for {what}")
         time.sleep(interval)
     return result
-
-
-class ThreadTimes(NamedTuple):
-    """The CPU time of a thread."""
-
-    name: str
-    user_s: float
-    system_s: float
-
-
-def thread_times(pid: int) -> dict[int, ThreadTimes]:
-    """Return the CPU times of a process by thread ID, with a resolution of 10 ms."""
-    tick_s = 1 / os.sysconf("SC_CLK_TCK")
-    times = {}
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            # The name is in parentheses, and may itself contain spaces and parentheses.
-            head, _, tail = (task / "stat").read_text().rpartition(")")
-            user, system = tail.split()[11:13]
-            times[int(task.name)] = ThreadTimes(head.partition("(")[2], int(user) * tick_s, int(system) * tick_s)
-    return times
 
 
 def cpu_time(*processes: Process) -> float:

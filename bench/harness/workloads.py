@@ -228,6 +228,12 @@ async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) 
 
 def threaded_writes_per_s(_: Connection, connect: BlockingConnect, seconds: float, threads: int) -> float:
     """Write from threads that share one blocking client. Runs in a `Worker`."""
+    with connect() as put:
+        return calls_per_s_of_threads(put, seconds, threads)
+
+
+def calls_per_s_of_threads(put: Callable[[str], object], seconds: float, threads: int) -> float:
+    """Repeat a blocking call in each of several threads, and return the total rate after a warm-up."""
 
     def repeat(deadline: float) -> int:
         count = 0
@@ -237,7 +243,7 @@ def threaded_writes_per_s(_: Connection, connect: BlockingConnect, seconds: floa
         return count
 
     keys = itertools.cycle(KEYS)
-    with connect() as put, ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(threads) as pool:
         for duration in (_WARM_UP * seconds, seconds):
             started = time.perf_counter()
             count = sum(pool.map(repeat, [started + duration] * threads))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +22,6 @@ from bench.systems.zmqraft import Embedded, Member
 from support.process import resident_kib
 from zmqraft import KeyValue, ObjectLimits, Observer
 from zmqraft.asyncio import Client
-from zmqraft.storage import SnapshotFile
 
 #: The largest store for which the goals apply.
 _GOAL_KEYS = 1_000_000
@@ -130,14 +128,6 @@ async def _load(_: Connection, urls: Sequence[str], keys: int, seconds: float, i
         return sum(counts) / (time.perf_counter() - started), max(slowest) * 1000
 
 
-def _newest_snapshot(member: Member) -> int:
-    """Return the index of a peer's newest snapshot, whether or not its log is compacted yet."""
-    path = member.settings().data.snapshot_path
-    with contextlib.suppress(FileNotFoundError):
-        return SnapshotFile.peek(f"{path}.next")[0]
-    return SnapshotFile.peek(path)[0]
-
-
 def _term(cluster: Embedded) -> int:
     with cluster.blocking_client() as client:
         return client.request_log_info().term
@@ -173,7 +163,7 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
         progress(f"wrote {keys:,} keys in {time.perf_counter() - started:.0f} s")
         fill(small, _SMALL_KEYS)
         before = load_small()
-        snapshots = [{_newest_snapshot(member)} for member in members]
+        snapshots = [{index} for index in large.snapshot_indexes()]
         with (
             worker(_observe, members[0].peers, keys, seconds / 3) as observer,
             worker(_load, large.urls, keys, seconds, in_flight) as load,
@@ -181,8 +171,8 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
             deadline = time.perf_counter() + seconds
             while time.perf_counter() < deadline:
                 time.sleep(_POLL_INTERVAL_S)
-                for member, indexes in zip(members, snapshots, strict=True):
-                    indexes.add(_newest_snapshot(member))
+                for index, indexes in zip(large.snapshot_indexes(), snapshots, strict=True):
+                    indexes.add(index)
             figures["rate"], figures["slowest"] = load.receive()
             figures["join"] = observer.receive()
         figures["elections"] = _term(large) - term

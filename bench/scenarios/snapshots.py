@@ -1,143 +1,169 @@
-"""The cost of writing a snapshot, and of sending one to a lagging peer."""
+"""The latency of writes at a fixed rate, while the peers take snapshots of a large state."""
 
 from __future__ import annotations
 
-import os
-import threading
+import asyncio
+import contextlib
+import json
+import random
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
-from multiprocessing.connection import Connection
+from collections.abc import AsyncIterator, Iterator
+from itertools import islice
 from pathlib import Path
 
 import click
 
-from bench.harness.latency import after, sequential_updates
-from bench.harness.options import POSITIVE, scenario, seconds_option
+from bench.harness import machine
+from bench.harness.cluster import VALUE, BenchmarkCluster, Calls, Connect, require_for_docs
+from bench.harness.latency import Latencies
+from bench.harness.loadgen import SECRET
+from bench.harness.options import POSITIVE, docs_option, scenario, seconds_option
 from bench.harness.processes import wait_until
-from bench.systems.zmqraft import Embedded, Member
-from zmqraft.api import SnapshotBase, StateMachineBase
-from zmqraft.client import ZmqRaftPeerClient
-from zmqraft.constants import INDEX_FILE_CAPACITY
-from zmqraft.protocol import EntryBatch
-from zmqraft.server import CompactSettings, build_peer
+from bench.harness.report import DOCS, markdown_table, progress, replace_table
+from bench.systems.machines import calls_of
+from bench.systems.third_party import Etcd
+from bench.systems.zmqraft import KeyValueServer, ZmqRaft
+from zmqraft import LogEntry, SnapshotBase, StateMachineBase
+from zmqraft.asyncio import ZmqRaftClient
 
-_MIB = 1 << 20
-_UPDATE = bytes(128)
+#: The keys per call while the state is filled, if the system can write several.
+_FILL_BATCH = 100
+#: The keys in flight meanwhile.
+_FILL_COUNT = 1000
+#: The share of the measurement for which the same load runs first, so that the work from the filling ends.
+_WARM_UP = 0.1
 
 
-class Blob(StateMachineBase):
-    """A state machine with a fixed amount of incompressible state."""
+class AllAtOnce(StateMachineBase):
+    """An update is ``key=value``. Its snapshot is that of the first example in docs/log-layer.md."""
 
-    def __init__(self, mib: int) -> None:
-        self._chunks = [os.urandom(_MIB)] * mib
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
 
-    def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        """Ignore the entries: only the size of the state matters."""
+    def apply(self, entry: LogEntry) -> bytes:
+        key, _, value = entry.data.decode().partition("=")
+        self.values[key] = value
+        return b"%d" % len(self.values)
 
-    def snapshot(self) -> Iterator[bytes]:
-        return iter(self._chunks)
+    def snapshot(self) -> bytes | Iterator[bytes]:
+        return json.dumps(self.values).encode()
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        for _ in snapshot.chunks(_MIB):
-            pass
+        self.values = {}
+        for line in b"".join(snapshot.chunks()).splitlines():
+            self.values.update(json.loads(line))
 
 
-def _run_peer(connection: Connection, member: Member, mib: int) -> None:
-    """Run a peer. Respond to "compact" with the duration of the compaction, and to anything else immediately."""
-    settings = member.settings()
-    # An automatic snapshot would disturb the measurement.
-    settings = replace(settings, data=replace(settings.data, compact=CompactSettings(after_bytes=None)))
-    with build_peer(settings, state_machine=lambda _: Blob(mib)) as peer:
-        while True:
-            request, started = connection.recv(), time.monotonic()
-            if request == "compact":
-                peer.compact(force=True)
-            connection.send(time.monotonic() - started)
+class InSlices(AllAtOnce):
+    """Its snapshot is the generator of docs/log-layer.md."""
+
+    def snapshot(self) -> Iterator[bytes]:
+        items = iter(dict(self.values).items())
+        yield b""
+        while part := dict(islice(items, 500)):
+            yield json.dumps(part).encode() + b"\n"
+
+
+class _PlainLog(ZmqRaft):
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Calls]:
+        async with ZmqRaftClient(self.urls, secret=SECRET, timeout=60) as client:
+            yield Calls(lambda key: client.request_update(f"{key}={VALUE}".encode()))
+
+
+class _MachineServer(ZmqRaft):
+    def __init__(self, kind: type[AllAtOnce], **settings: object) -> None:
+        super().__init__(**settings)
+        self.command = (*self.command, "--state-machine", f"{__name__}:{kind.__name__}")
+
+    @contextlib.asynccontextmanager
+    async def client(self, server: int) -> AsyncIterator[Calls]:
+        async with ZmqRaftClient(self.urls, secret=SECRET, timeout=60) as client:
+            yield calls_of(client)
+
+
+def _systems(entry_count: int) -> dict[str, BenchmarkCluster]:
+    data = {"compact": {"afterEntries": entry_count}}
+    return {
+        "plain log, which has no state": _PlainLog(),
+        "state machine, with `json.dumps()`": _MachineServer(AllAtOnce, data=data),
+        "state machine, with the generator": _MachineServer(InSlices, data=data),
+        "`KeyValue`": KeyValueServer(data=data, objectLimits={"historySize": 1 << 20}),
+        "etcd": Etcd(f"--snapshot-count={entry_count}"),
+    }
+
+
+def _key(number: int) -> str:
+    return f"key{number:09}"
+
+
+async def _fill(connect: Connect, key_count: int) -> None:
+    async with connect() as calls:
+        for first in range(0, key_count, _FILL_COUNT):
+            keys = [*map(_key, range(first, min(first + _FILL_COUNT, key_count)))]
+            if calls.update is None:
+                await asyncio.gather(*map(calls.put, keys))
+            else:
+                batches = [keys[start : start + _FILL_BATCH] for start in range(0, len(keys), _FILL_BATCH)]
+                await asyncio.gather(*map(calls.update, batches))
+
+
+async def _write_at_rate(connect: Connect, key_count: int, rate: int, seconds: float) -> Latencies:
+    """Overwrite random keys. A latency counts from the time when its write was due, so no pause can hide."""
+
+    async def write(due_at: float) -> None:
+        await calls.put(_key(random.randrange(key_count)))
+        latencies.append((time.perf_counter() - due_at) * 1000)
+
+    latencies = Latencies()
+    async with connect() as calls, asyncio.TaskGroup() as tasks:
+        await calls.put(_key(0))
+        started_at = time.perf_counter()
+        for number in range(max(int(rate * seconds), 1)):
+            due_at = started_at + number / rate
+            if (delay := due_at - time.perf_counter()) > 0:
+                await asyncio.sleep(delay)
+            tasks.create_task(write(due_at))
+    return latencies
+
+
+def _measure(cluster: BenchmarkCluster, key_count: int, rate: int, seconds: float) -> Latencies:
+    cluster.drive(cluster.leader(), _fill, key_count)
+    cluster.drive(cluster.leader(), _write_at_rate, key_count, rate, _WARM_UP * seconds)
+    if not isinstance(cluster, _MachineServer | KeyValueServer):
+        return Latencies(cluster.drive(cluster.leader(), _write_at_rate, key_count, rate, seconds))
+    before = cluster.snapshot_indexes()
+    latencies = Latencies(cluster.drive(cluster.leader(), _write_at_rate, key_count, rate, seconds))
+    # Without snapshots, the result would look better than it is.
+    wait_until(lambda: all(map(int.__lt__, before, cluster.snapshot_indexes())), "a snapshot of each peer", [])
+    return latencies
 
 
 @scenario
-@click.option("--mib", type=POSITIVE, default=1024, help="Snapshot size.")
-@seconds_option(default=5.0, help="Duration of the measurement before the snapshot.")
-def snapshot_latency(directory: Path, mib: int, seconds: float) -> None:
-    """Measure latency while a snapshot is written.
+@click.option("--keys", type=POSITIVE, default=300_000, help="Number of keys.")
+@click.option("--rate", type=POSITIVE, default=1000, help="Writes per second.")
+@click.option("--entries", type=POSITIVE, default=20_000, help="Number of writes after which a snapshot is due.")
+@seconds_option(default=60.0)
+@docs_option
+def snapshot_latency(directory: Path, keys: int, rate: int, entries: int, seconds: float, docs: bool) -> None:
+    """Measure the latency of each layer and of etcd at a fixed rate of writes, with a large state and snapshots.
 
-    A client sends sequential updates to a single-peer cluster. The goal is that p99 at most doubles.
+    The goal is a p99.9 of at most 15 times the median.
     """
-    with Embedded(_run_peer, mib, size=1).running(directory) as cluster, cluster.blocking_client() as client:
-        client.request_update(None, b"warm-up")
-        print(f"before: {sequential_updates(client, after(seconds))}")
-        compaction = ThreadPoolExecutor(1).submit(cluster.servers[0].request, "compact")
-        print(f"during: {sequential_updates(client, compaction.done)}")
-        print(f"{mib} MiB in {compaction.result():.1f} s, {mib / compaction.result():.0f} MiB/s")
-
-
-class BackgroundLoad(threading.Thread):
-    """A client that keeps 64 updates in flight for the duration of a ``with`` block."""
-
-    def __init__(self, cluster: Embedded) -> None:
-        super().__init__(daemon=True)
-        self._cluster = cluster
-        self._stopping = False
-        self.count = 0
-
-    def __enter__(self) -> BackgroundLoad:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopping = True
-        self.join()
-
-    def run(self) -> None:
-        with self._cluster.producer(in_flight_max=64) as producer:
-            while not self._stopping:
-                producer.send(_UPDATE)
-                self.count += 1
-
-
-def _append(cluster: Embedded, count: int) -> int:
-    """Commit ``count`` updates, and return the index of the last one."""
-    with cluster.producer() as producer:
-        for _ in range(count):
-            producer.send(_UPDATE)
-        return producer.flush()
-
-
-@scenario
-@click.option("--mib", type=POSITIVE, default=100, help="Snapshot size.")
-@click.option("--entries", type=POSITIVE, default=200_000, help="Number of entries after the snapshot.")
-@seconds_option(default=5.0, help="Duration of the measurement before the restart.")
-def catch_up(directory: Path, mib: int, entries: int, seconds: float) -> None:
-    """Measure how fast a lagging peer catches up.
-
-    While one of three peers is down, the others take a snapshot and append entries of 128 bytes. The peer then
-    restarts, while a client keeps 64 updates in flight.
-    """
-    with Embedded(_run_peer, mib).running(directory) as cluster, cluster.blocking_client() as client:
-        client.request_update(None, b"warm-up")
-        index = cluster.leader() - 1
-        lagging = cluster.servers[index]
-        lagging.kill()
-        # Enough entries that compaction removes a whole index file, so the lagging peer needs the snapshot.
-        compacted = _append(cluster, 2 * INDEX_FILE_CAPACITY)
-        for server in cluster.servers:
-            if server is not lagging:
-                server.request("compact")
-        last = _append(cluster, entries)
-        with BackgroundLoad(cluster) as load:
-            time.sleep(seconds)
-            rate_before = load.count / seconds
-            lagging.start()
-            lagging.request("ping")
-            count, started = load.count, time.monotonic()
-            with ZmqRaftPeerClient(cluster.urls[index], secret=cluster.secret, timeout=60.0) as peer:
-                wait_until(lambda: peer.request_log_info().first_index > compacted, "the snapshot", cluster.servers)
-                snapshot_s = time.monotonic() - started
-                wait_until(lambda: peer.request_log_info().last_applied >= last, "the entries", cluster.servers)
-            total_s = time.monotonic() - started
-            rate = (load.count - count) / total_s
-    print(f"snapshot: {snapshot_s:.2f} s, {mib / snapshot_s:.0f} MiB/s")
-    print(f"entries: {entries / (total_s - snapshot_s):,.0f}/s")
-    print(f"client updates: {rate:,.0f}/s during the catch-up, {rate_before:,.0f}/s before ({rate / rate_before:.2f})")
+    if docs:
+        require_for_docs([Etcd])
+    rows = []
+    for name, system in _systems(entries).items():
+        if missing := system.missing_dependency():
+            progress(f"skipping {name}: {missing}")
+            continue
+        progress(f"measuring {name}")
+        with system.running(directory) as cluster:
+            latencies = _measure(cluster, keys, rate, seconds)
+        median, p99, p999 = map(latencies.percentile, (50, 99, 99.9))
+        rows.append([name, *(f"{each:.1f} ms" for each in (median, p99, p999)), f"{p999 / median:.0f}"])
+    table = markdown_table(["latency of writes", "median", "p99", "p99.9", "p99.9 / median"], rows)
+    text = f"{table}\n\n{machine.describe(directory, 1)}"
+    print(text)
+    if docs:
+        replace_table(DOCS / "performance.md", text)

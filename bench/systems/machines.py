@@ -11,6 +11,7 @@ from typing import Any
 from bench.harness.cluster import VALUE, Calls, Workload, serve_workloads
 from bench.harness.loadgen import SECRET
 from bench.systems.zmqraft import Embedded, Member
+from zmqraft import ZmqRaft
 from zmqraft import asyncio as aio
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.constants import CALL_TIMEOUT
@@ -69,6 +70,11 @@ def calls_of(caller: aio.ZmqRaft | aio.ZmqRaftClient, timeout: float | None = No
 def machine_peer(member: Member, machine: Dictionary | AsyncDictionary) -> aio.ZmqRaft:
     """Return the peer of a member, with the default settings."""
     return aio.ZmqRaft(member.id, member.peers, machine, data_dir=member.data_dir, secret=SECRET, keys=member.keys)
+
+
+def blocking_peer(member: Member, machine: Dictionary) -> ZmqRaft:
+    """Like `machine_peer`, for threads."""
+    return ZmqRaft(member.id, member.peers, machine, data_dir=member.data_dir, secret=SECRET, keys=member.keys)
 
 
 class MachineServer(Embedded):

@@ -63,6 +63,9 @@ class Etcd(ThirdParty):
     package = module = "aetcd"
     executable = "etcd"
 
+    def __init__(self, *arguments: str) -> None:
+        self._arguments = arguments
+
     def create_servers(self) -> list[Process]:
         peer_urls = [f"http://{HOST}:{port}" for port in free_ports(self.size)]
         servers = []
@@ -77,7 +80,8 @@ class Etcd(ThirdParty):
                 "initial-cluster": ",".join(f"{name}={url}" for name, url in enumerate(peer_urls)),
                 "log-level": "error",
             }
-            servers.append(self.server(index, *(f"--{name}={value}" for name, value in options.items())))
+            arguments = [f"--{name}={value}" for name, value in options.items()]
+            servers.append(self.server(index, *arguments, *self._arguments))
         return servers
 
     def find_leader(self) -> int | None:
@@ -106,9 +110,14 @@ class Etcd(ThirdParty):
         async def watch(key: str) -> AsyncIterator[object]:
             return aiter(await client.watch(key.encode()))
 
+        def update(keys: Sequence[str]) -> Awaitable[object]:
+            return client.transaction([], [client.transactions.put(key.encode(), _DATA) for key in keys], [])
+
         # By default, all clients in a process share one connection.
         async with aetcd.Client(HOST, self.ports[server], options={"grpc.use_local_subchannel_pool": 1}) as client:
-            yield Calls(lambda key: client.put(key.encode(), _DATA), lambda key: client.get(key.encode()), lock, watch)
+            yield Calls(
+                lambda key: client.put(key.encode(), _DATA), lambda key: client.get(key.encode()), lock, watch, update
+            )
 
 
 class BlockingEtcd(Etcd):

@@ -27,6 +27,7 @@ from zmqraft import asyncio as aio
 from zmqraft._accel import EXTENSIONS
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftProducer
 from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.storage import SnapshotFile
 
 #: Election timeouts that keep the leader in place on a busy machine.
 SLOW_ELECTIONS = {"electionTimeoutMin": 3000, "electionTimeoutMax": 4000}
@@ -55,11 +56,16 @@ class ZmqRaft(ZmqCluster):
             {"id": str(number), "url": url, "pub": f"tcp://{HOST}:{port}"}
             for number, (url, port) in enumerate(zip(urls, free_ports(self.size), strict=True), 1)
         ]
-        data = {"path": str(self.directory / "data"), "appendIdToPath": True}
-        section = {"secret": self.secret, "peers": peers, "data": data, "webmonitor": {"enable": False}}
+        section: dict[str, Any] = {"secret": self.secret, "peers": peers, "webmonitor": {"enable": False}}
+        section |= self.settings | settings
+        section["data"] = {"path": str(self.directory / "data"), "appendIdToPath": True} | section.get("data", {})
         path = self.directory / name
-        path.write_text(json.dumps({"raft": section | self.settings | settings}, indent=2))
+        path.write_text(json.dumps({"raft": section}, indent=2))
         return path
+
+    def snapshot_indexes(self) -> list[int]:
+        """Return the index of each peer's newest snapshot, whether or not its log is compacted yet."""
+        return [_snapshot_index(self.directory / "data" / str(number) / "snap") for number in range(1, self.size + 1)]
 
     def key_file(self, name: str) -> Path | None:
         """Return the key of a peer or of "client", if the cluster is encrypted."""
@@ -73,6 +79,12 @@ class ZmqRaft(ZmqCluster):
 
     def producer(self, in_flight_max: int = ClientOptions().in_flight_max) -> ZmqRaftProducer:
         return ZmqRaftProducer(self.urls, secret=self.secret, timeout=60.0, in_flight_max=in_flight_max)
+
+
+def _snapshot_index(path: Path) -> int:
+    with contextlib.suppress(FileNotFoundError):
+        return SnapshotFile.peek(f"{path}.next")[0]
+    return SnapshotFile.peek(path)[0]
 
 
 class EncryptedZmqRaft(ZmqRaft):

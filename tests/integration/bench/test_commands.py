@@ -129,12 +129,15 @@ def test_long_log(bench: Bench) -> None:
 def test_pipelining(bench: Bench) -> None:
     _, output, errors = bench("pipelining --rounds 1 --seconds 0.1")
     assert re.search(r"^\| 10 +\| +100 \| +[1-9][\d,]* \|", output, re.M), errors
+    assert re.search(r"^\| 64 +(\| +[1-9][\d,]* ){3}\|$", output, re.M), errors
     assert "optimiz" in output
 
 
-def test_subscribers(bench: Bench) -> None:
-    _, output, errors = bench("subscribers --subscribers 3 --updates 500 --deliveries 3000 --rounds 1")
-    assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M), errors
+def test_snapshot_latency(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
+    status, output, errors = bench("snapshot-latency --keys 1000 --entries 100 --rate 500 --seconds 1")
+    assert status == 0, errors
+    assert len(re.findall(r"^\| [^|]+(\| +[\d.]+ ms ){3}\| +\d+ \|$", output, re.M)) == 4
 
 
 def test_large(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,12 +166,6 @@ def test_sustained(bench: Bench, variant: str) -> None:
     assert re.findall(r"^\| [\d.]+, (\w+) killed ", output, re.M) == ["follower", "leader"]
     assert re.search(r"^\| each peer below 150 MiB +\| +\d+, \d+, \d+ \| +(met|missed) \|$", output, re.M)
     assert re.search(r"^\| no failed write +\| +0 \| +met \|$", output, re.M)
-
-
-def test_log(bench: Bench) -> None:
-    status, output, errors = bench("log --entries 3000 --size 20")
-    assert status == 0, errors
-    assert re.fullmatch(r"3,000 entries of 20 bytes.*\nappend.*\nopen.*\nread and verify.*\n", output)
 
 
 def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
