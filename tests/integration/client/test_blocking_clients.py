@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future, wait
 from pathlib import Path
 from typing import Any, NoReturn, cast
+from unittest.mock import patch
 
 import pytest
 import zmq
@@ -291,6 +292,20 @@ def test_io_thread_waits_briefly_for_released_threads(resumes: bool, monkeypatch
             thread.on_resume("a")
             thread.on_resume("b")
         assert done.wait(LONG_S)
+
+
+def test_interrupted_call_after_a_full_batch_leaves_capacity(scripted: FakePeers) -> None:
+    """The call has reserved seats for a batch like the last one, and nothing releases them before the next update."""
+    with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, in_flight_max=8) as client:
+        is_busy, may_continue = threading.Event(), threading.Event()
+        client._driver.call(lambda _: (is_busy.set(), may_continue.wait(LONG_S)))
+        assert is_busy.wait(LONG_S)
+        futures = [client.submit_update(b"data") for _ in range(8)]
+        may_continue.set()
+        assert not wait(futures, LONG_S).not_done
+        with patch.object(client._updates, "put", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            client.request_update(b"data")
+        assert client._requester.limit.count <= 2
 
 
 class TestSocketBase:

@@ -162,7 +162,8 @@ class CallQueue:
         self._item_name = item_name
         self._needs_leader = needs_leader
         self._seats: deque[None] = deque()
-        # The number of calls that the last run of `send_queued` has found.
+        # The number of calls that the last run of `send_queued` has found. It counts only up to a part of the limit,
+        # because the seats of an interrupted call stay taken until the next run.
         self._last_sent_count = 0
         # The calls of the tasks that wait for capacity, or have not resumed since they got it, by their futures.
         self._blocked: OrderedDict[RequestFutureBase, Update] = OrderedDict()
@@ -239,7 +240,7 @@ class CallQueue:
         # This batch will probably be as large as the last one, or else it may double. A lone call pays nothing.
         expected_count = max(len(self.queued), self._last_sent_count - 1)
         if expected_count > 0 and not self._seats:
-            self._seats.extend([None] * limit.take_free(expected_count, _SEAT_SIZE))
+            limit.take_seats(self._seats, expected_count, _SEAT_SIZE)
         self.put(update)
 
     async def _put_in_turn(self, update: Update, size: int) -> None:
@@ -286,7 +287,7 @@ class CallQueue:
     def send_queued(self, now: float) -> None:
         """Send all queued updates."""
         self._send_count += 1
-        self._last_sent_count = len(self.queued)
+        self._last_sent_count = min(len(self.queued), self._requester.options.in_flight_max // 4)
         while self.queued:
             updates: list[Update] = []
             # The queue can become empty at any time, because `put` takes its update back if the client is closed.

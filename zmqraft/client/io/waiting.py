@@ -136,15 +136,16 @@ class InFlightLimit:
             self._taken_size += size
             return True
 
-    def take_free(self, count_max: int, size: int) -> int:
-        """Reserve free capacity for up to ``count_max`` updates of ``size`` bytes each, and return their number."""
+    def take_seats(self, seats: deque[None], count_max: int, size: int) -> None:
+        """Reserve free capacity for up to ``count_max`` updates of ``size`` bytes, and add a seat for each."""
         if self._waiting or not self._driver.can_wait():
-            return 0
+            return
         with self._callers_lock:
             count = max(min(count_max, self._count_max - self.count, (self._size_max - self.size) // size), 0)
+            # No call or loop comes between these steps, so no signal handler can interrupt them and lose the seats.
             self._taken_count += count
             self._taken_size += count * size
-            return count
+            seats.extend([None] * count)
 
     async def acquire(self, size: int, deadline: float, is_used: Callable[[], bool] = lambda: False) -> None:
         """Wait for capacity for an update of ``size`` bytes, and reserve it.
