@@ -76,6 +76,8 @@ def test_unwritten_part_of_a_snapshot_stays_reserved() -> None:
     size = 64 << 20
     policy = policy_of(150, **{"log.snapshot.size": size, "disk.shortage": None})
     policy.on_write_begun()
+    assert policy.reserved_size(has_job=True, is_between_jobs=False) == 0  # A waiting one may still have the space.
+    policy.on_waiting_deleted()
     assert policy.reserved_size(has_job=True, is_between_jobs=False) == size
     chunks = policy.counted([bytes(1000)] * 2)
     assert [size - policy.reserved_size(has_job=True, is_between_jobs=False) for _ in chunks] == [1000, 2000]
