@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import itertools
 import re
 import shutil
 from dataclasses import dataclass
@@ -108,7 +109,7 @@ def test_constructors_with_keys() -> None:
 def test_word_counter_variants() -> None:
     program, validation, generator, _ = blocks("log-layer")
     _, _, producer, *_, messages = blocks("log-clients")
-    names = run(program + validation + generator + messages)
+    names = run(program + validation + generator + messages, itertools=itertools)
 
     class Words(names["VersionedWords"]):
         apply = names["apply"]
