@@ -237,7 +237,7 @@ class CallQueue:
             return
         else:
             await limit.acquire(size, deadline)
-        # This batch will probably be as large as the last one, or else it may double. A lone call pays nothing.
+        # Expect as many calls as the last batch had, or as many again as are queued. So a lone call pays nothing.
         expected_count = max(len(self.queued), self._last_sent_count - 1)
         if expected_count > 0 and not self._seats:
             limit.take_seats(self._seats, expected_count, _SEAT_SIZE)
