@@ -308,7 +308,8 @@ def count_matching(first_index, data, ends, slots, low, high):
     cdef Py_ssize_t first, last, count
     cdef uint64_t index
     for table in (ends, slots):
-        if not isinstance(table, array) or table.typecode != "I":
+        # A subclass could report a length beyond its buffer.
+        if type(table) is not array or table.typecode != "I":
             raise TypeError(f"a table must be an array of type I, not {shown(table)}")
     first_index = PyNumber_Index(first_index)
     low = PyNumber_Index(low)

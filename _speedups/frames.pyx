@@ -23,6 +23,7 @@ cdef uint64_t INTEGER_MAX = _constants.INTEGER_MAX
 
 if (_constants.REQUEST_ID_SIZE, _constants.ENTRY_HEADER_SIZE) != (REQUEST_ID_SIZE, ENTRY_HEADER_SIZE):
     raise ImportError("zmqraft._speedups.frames was compiled for another layout of log entries: build it again")
+assert (ENTRY_TYPE_OFFSET, ENTRY_TERM_OFFSET, ENTRY_TERM_SIZE) == (12, 13, 7), "`entry_term` reads these bytes"
 
 # The tags of MessagePack. An integer below 0x80 is its own tag, and larger integers follow in big-endian order.
 cdef enum:
@@ -267,9 +268,10 @@ cpdef decode_json(frame):
 
 cpdef bytes encode_request_id(value):
     """Return the 12 bytes of a request id."""
-    if not is_frame(value) or len(value) != REQUEST_ID_SIZE:
+    cdef bytes request_id = encode_bytes(value) if is_frame(value) else _EMPTY
+    if len(request_id) != REQUEST_ID_SIZE:
         raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {shown(value)}")
-    return bytes(value)
+    return request_id
 
 
 cpdef bytes decode_request_id(frame):

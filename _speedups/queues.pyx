@@ -448,6 +448,17 @@ cdef class CommandQueue:
         if self._lock is not NULL:
             PyThread_free_lock(self._lock)
 
+    @property
+    def executor(self):
+        """Set when there is a new request, or None. Only the peer's thread may replace it."""
+        with cython.critical_section(self):
+            return self._executor
+
+    @executor.setter
+    def executor(self, Wakeup executor):
+        with cython.critical_section(self):
+            self._executor = executor
+
     cdef QueuedRequest *_slot(self, uint64_t number) noexcept nogil:
         return &self._ring[number % self._capacity]
 
@@ -477,6 +488,14 @@ cdef class CommandQueue:
         return DROP_REASONS[self.add_command(frames, now)]
 
     cdef int add_command(self, const Span *frames, double now) except -1 nogil:
+        cdef int result = self._enqueue(frames, now)
+        # Only this thread replaces _executor, so it needs no critical section to read it.
+        if result == REQUEST_ADDED and self._executor is not None:
+            self._executor.notify()
+        return result
+
+    cdef int _enqueue(self, const Span *frames, double now) except -1 nogil:
+        """Add a request without waking the executor. Any thread may call this."""
         cdef bint is_local = frames[REQUEST_IDENTITY].size == 0
         cdef Py_ssize_t size = 0 if is_local else weight_of(frames)
         cdef QueuedRequest request = new_request(copy_frames(frames, REQUEST_FRAMES), size, now)
@@ -499,8 +518,6 @@ cdef class CommandQueue:
         unlock(self._lock)
         if result != REQUEST_ADDED:
             free_request(&request)
-        elif self.executor is not None:
-            self.executor.notify()
         return result
 
     def add_local(self, bytes message_id, double now):
@@ -511,7 +528,12 @@ cdef class CommandQueue:
         cdef Span frames[REQUEST_FRAMES]
         cdef Span empty = span_of(b"")
         frames[:] = [empty, span_of(message_id), empty, empty, span_of(message_id)]
-        return self.add_command(frames, now) == REQUEST_ADDED
+        if self._enqueue(frames, now) != REQUEST_ADDED:
+            return False
+        cdef Wakeup executor = self.executor
+        if executor is not None:
+            executor.notify()
+        return True
 
     def next_proposal(self):
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""

@@ -60,6 +60,8 @@ cdef enum:
     # Prefetch distance, in entries.
     _AHEAD_COUNT = 16
 
+assert int(_SLOTS_MIN).bit_count() == int(_DIRECTORY_MIN).bit_count() == 1, "positions wrap around by a mask"
+
 cdef unsigned char[12] _NO_ID = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
 cdef object _far = 1 << 62
 cdef uint64_t _INDEX_MAX = INTEGER_MAX

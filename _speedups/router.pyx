@@ -105,6 +105,11 @@ cdef Span UPDATES_TYPE = span_of(UPDATES)
 cdef Span APPLY_TYPE = span_of(APPLY)
 cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
 
+assert LOCAL.size == 4 and LOCAL.start[0] == 0, "`is_local` tests only this"
+assert UPDATES_MAX <= 0xFFFF, "`Route.result_count` has 16 bits"
+assert int(TICKET_SLOTS).bit_count() == int(RING_SIZE_MIN).bit_count() == 1, "positions wrap around by a mask"
+assert APPEND_FRAMES + 2 == <int> HELD_FRAMES_MAX, "`RequestReader.held` has room for a PackedAppend"
+
 
 cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil:
     """Encode an index as MessagePack like Node.js: in the shortest form, and as a float from 2^31 up.
@@ -789,9 +794,11 @@ cdef class RequestReader:
         never consumes any.
         """
         cdef Span spans[UPDATES_FRAMES + 1]
-        for position in range(min(len(frames), UPDATES_FRAMES + 1)):
-            spans[position] = span_of(frames[position])
-        return self.offer_message(spans, len(frames), stops_early=False)
+        # The tuple keeps the bytes alive, and its length cannot change.
+        cdef tuple owners = tuple(frames)
+        for position in range(min(len(owners), UPDATES_FRAMES + 1)):
+            spans[position] = span_of(owners[position])
+        return self.offer_message(spans, len(owners), stops_early=False)
 
     def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
         """Append a new update to the batch, and register its client.

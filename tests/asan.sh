@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Run the tests of the compiled modules under AddressSanitizer, which checks every memory access, and leaks at the end.
-# It works in a copy of the tree, and takes about 3 minutes. It needs gcc with libasan, setuptools, Cython, and the
-# requirements of the tests.
+# It sees only whole allocations, so UBSan checks the indexes of arrays inside structs and classes.
+# The script works in a copy of the tree, and takes about 5 minutes. It needs gcc with libasan and libubsan, setuptools,
+# Cython, and the requirements of the tests.
 #
 #   tests/asan.sh [arguments for pytest]         PYTHON chooses the interpreter
 #
@@ -24,13 +25,16 @@ mkdir "$work/tree"
 tar -C "$root" --exclude=./.git --exclude=./.venv --exclude=./build --exclude=./dist --exclude='*.so' \
   --exclude=__pycache__ --exclude='./.*_cache' -c . | tar -C "$work/tree" -x
 cd "$work/tree"
-CC=gcc CFLAGS=-fsanitize=address LDFLAGS=-fsanitize=address ZMQRAFT_DEBUG=1 ZMQRAFT_REQUIRE_EXTENSIONS=1 \
+sanitizers='-fsanitize=address,bounds-strict -fno-sanitize-recover=all'
+CC=gcc CFLAGS=$sanitizers LDFLAGS=$sanitizers ZMQRAFT_DEBUG=1 ZMQRAFT_REQUIRE_EXTENSIONS=1 \
   "$python" setup.py -q build_ext --inplace >"$work/build.log" 2>&1 || { cat "$work/build.log"; exit 1; }
 for source in _speedups/*.pyx; do
   name=$(basename "$source" .pyx)
   # In a pipe, grep would end before nm has finished, and nm would fail.
   grep -q __asan_ <<<"$(nm -D "_speedups/$name".*.so)" || { echo "asan.sh: $name is not instrumented" >&2; exit 1; }
 done
+grep -q __ubsan_handle_out_of_bounds <<<"$(nm -D _speedups/commit_loop.*.so)" ||
+  { echo "asan.sh: the indexes of arrays are not checked" >&2; exit 1; }
 
 tests=(
   tests/unit/protocol/test_entry.py tests/unit/protocol/test_frames.py tests/unit/protocol/test_frames_differential.py
@@ -40,7 +44,10 @@ tests=(
   tests/unit/replicated/store/test_codec.py tests/fuzz/test_values.py tests/unit/replicated/store/test_kernel.py
   tests/unit/replicated/store/test_transactions.py tests/unit/replicated/store/test_equivalence.py
   tests/unit/server/engine/test_queues.py
-  tests/fuzz/test_commit_loop.py tests/integration/server/test_commit_loop.py
+  tests/fuzz/test_commit_loop.py tests/simulation/engine/test_commit_loop.py
+  # The commit loop on real sockets: as a leader and a follower, with keys, with full links, and with objects.
+  tests/integration/server/test_{commit_loop,auth,backpressure,conversations}.py
+  tests/integration/replicated/recipes/test_key_value.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1
 # pydantic, which the tests of the codec use, never frees a few tables.

@@ -183,9 +183,10 @@ def decode_json(frame: Frame) -> object:
 
 def encode_request_id(value: Frame) -> bytes:
     """Return the 12 bytes of a request id."""
-    if not is_frame(value) or len(value) != REQUEST_ID_SIZE:
+    request_id = bytes(value) if is_frame(value) else b""
+    if len(request_id) != REQUEST_ID_SIZE:
         raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {shown(value)}")
-    return bytes(value)
+    return request_id
 
 
 def decode_request_id(frame: Frame) -> bytes:

@@ -125,7 +125,7 @@ def count_matching(
     """
     table: Any
     for table in (ends, slots):
-        if not isinstance(table, array) or table.typecode != "I":
+        if type(table) is not array or table.typecode != "I":
             raise TypeError(f"a table must be an array of type I, not {shown(table)}")
     first_index = to_index(first_index)
     low = to_index(low)

@@ -134,3 +134,5 @@ def test_accepts_int_enum(frames: ModuleType) -> None:
 def test_request_id(frames: ModuleType) -> None:
     assert frames.encode_request_id(bytes(range(12))) == bytes(range(12))
     assert frames.decode_request_id(bytes(range(12))) == bytes(range(12))
+    with pytest.raises(LocalProtocolError, match="must have 12 bytes"):
+        frames.encode_request_id(type("Long", (bytes,), {"__len__": lambda _: 12})(b"short"))

@@ -166,6 +166,18 @@ def test_slice_keeps_buffer_alive(log_index: ModuleType) -> None:
     assert bytes(view) == FRAMES[3]
 
 
+@pytest.mark.parametrize("base", [bytes, bytearray])
+def test_frame_with_false_length_is_copied_whole(log_index: ModuleType, base: type) -> None:
+    short = type("Short", (base,), {"__len__": lambda _: 21})
+    assert log_index.EntryBatch.from_frames(1, map(short, FRAMES)).frames() == FRAMES
+
+
+def test_table_with_false_length_is_refused(log_index: ModuleType) -> None:
+    table = type("Long", (array,), {"__len__": lambda _: 1000})("I", [len(FRAMES[0])])
+    with pytest.raises(LocalProtocolError, match="must be an array of type I"):
+        log_index.EntryBatch.from_table(1, FRAMES[0], table, 999, 1000)
+
+
 def test_batch_is_unhashable(log_index: ModuleType) -> None:
     with pytest.raises(TypeError):
         hash(log_index.EntryBatch.empty(1))

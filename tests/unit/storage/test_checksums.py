@@ -98,6 +98,12 @@ def test_checksum_is_bound_to_position(checksums: ModuleType, build: str) -> Non
     assert array("I", checksums.checksum_bytes(batch, 100, 0))[1:] == slots[1:]
 
 
+def test_table_with_false_length_is_refused(checksums: ModuleType) -> None:
+    table = type("Long", (array,), {"__len__": lambda _: 1000})("I", [1])
+    with pytest.raises(TypeError, match="must be an array of type I"):
+        checksums.count_matching(1, b"", table, table, 999, 1000)
+
+
 def test_find_end_by_checksum(checksums: ModuleType, build: str) -> None:
     batch = build_module("log_index", build).EntryBatch.from_entries(
         [make_entry(7, 1, b"d" * 700), make_entry(8, 1, b"more")]

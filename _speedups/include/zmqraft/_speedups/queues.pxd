@@ -1,5 +1,8 @@
 # The memory layout of the queues between a peer's threads, and their methods that need no GIL. queues.pyx defines the
 # terms.
+#
+# Compiled code uses an object attribute without first taking a reference, so another thread that replaces it may free
+# the object. An attribute is therefore assigned only once, or used by only one thread, or guarded by a critical section.
 
 cimport cython
 from cpython.object cimport PyObject
@@ -107,7 +110,8 @@ cdef struct QueuedProposal:
 @cython.final
 cdef class CommandQueue:
     cdef readonly int64_t term, generation
-    cdef public Wakeup executor
+    # Guarded by a critical section, because `add_local` runs in any thread.
+    cdef Wakeup _executor
     cdef Wakeup _peer
     # No Python code runs while the lock is held, so the peer's thread never waits for the GIL through it.
     cdef PyThread_type_lock _lock
@@ -132,6 +136,7 @@ cdef class CommandQueue:
     # RELEASE_DONE, the caller must pass `request` to `free_request`.
     cdef int release_command(self, int64_t commit_index, Py_ssize_t size_max, QueuedRequest *request) noexcept nogil
 
+    cdef int _enqueue(self, const Span *frames, double now) except -1 nogil
     cdef QueuedRequest *_slot(self, uint64_t number) noexcept nogil
     cdef void _remove(self, QueuedRequest *slot, QueuedRequest *request) noexcept nogil
     cdef void _drop_proposals(self) noexcept nogil
@@ -152,6 +157,7 @@ cdef struct Read:
 @cython.final
 cdef class ReadQueue:
     cdef readonly int64_t term
+    # Only the peer's thread uses these two.
     cdef public Wakeup worker
     cdef public object on_local_reply
     cdef Wakeup _peer

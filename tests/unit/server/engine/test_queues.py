@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import select
+import sysconfig
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
 from support.builds import BUILDS, COMPILED, PURE, build_module
+from support.process import run_program
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 
@@ -89,6 +92,12 @@ def test_next_generation_takes_refused_requests_again(queues: Any) -> None:
     assert commands.take(0) == []
     assert [request[0] for request in commands.take(1)] == [1]
     assert [frames[1] for frames in commands.release(100)] == [b"accepted"]
+
+
+@pytest.mark.skipif(not sysconfig.get_config_var("Py_GIL_DISABLED"), reason="needs free-threaded Python")
+def test_executor_is_replaced_while_another_thread_wakes_it(tmp_path: Path) -> None:
+    done = run_program("replaced_executor", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
 
 
 def test_releases_reads_only_after_confirmation(queues: Any) -> None:
