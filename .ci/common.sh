@@ -89,7 +89,7 @@ passed() {
 # The slow tests that rarely fail for a commit, which only .ci/weekly runs.
 weekly_tests=(
   tests/model tests/integration/bench/test_commands.py tests/integration/faults/test_{networks,hostile_clients}.py
-  tests/docs/test_replicated_sqlite.py)
+  tests/docs/test_replicated_sqlite.py tests/simulation/test_drifts.py)
 
 # test_fallbacks PYTEST...: other tests check each fallback against its compiled module. These check that the fallbacks
 # work together.

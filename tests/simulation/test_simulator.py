@@ -29,10 +29,13 @@ from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
 from simulator.run import OBJECTS, PLAIN, REPLICA_SHARE, SUBSCRIBER_SHARE, Workload, run_seed, shrink
 from simulator.thresholds import draw_thresholds
 from simulator.trace import Trace
+from support.builds import BUILDS, COMPILED
+from support.mutant import changed
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
 from zmqraft.server.engine.engine import Engine
+from zmqraft.server.engine.peers.remote_peer import RemotePeer
 from zmqraft.storage import MemorySnapshot
 
 ROOT = Path(__file__).parent.parent.parent
@@ -129,7 +132,7 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
     assert len(first.splitlines()) == 12
     assert len({line.split()[1] for line in first.splitlines()}) == 12
     pure = {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
-    assert hashes(12, tmp_path, *options, "--no-loop", "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
+    assert hashes(12, tmp_path, *options, "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
 
 
 @pytest.mark.slow
@@ -221,6 +224,17 @@ def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path:
     assert f"--- seed {found.seed}: " in printed
     assert f"1 violations (seeds {found.seed})" in printed.splitlines()[-1]
     assert "RequestVote" in trace.read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
+def test_command_reports_difference_from_commit_loop(capsys: pytest.CaptureFixture[str]) -> None:
+    """This drift changes no message, only a value that a later message may depend on."""
+    with changed(RemotePeer, "close_requests", "now + MEASURE_INTERVAL", "now + 2 * MEASURE_INTERVAL")():
+        assert command.main(["--steady", "--compare", "--seeds", "1"]) == 1
+    printed = capsys.readouterr().out
+    assert printed.count("'measure_at'") == 2
+    assert "to reproduce: python -m tests.simulator --steady --compare --first-seed 1 --seeds 1" in printed
 
 
 @pytest.mark.slow

@@ -71,9 +71,7 @@ class _Publisher(BroadcastStateMachine):
     def __init__(
         self, peer: SimulatedPeer, url: str, send: Callable[[list[bytes]], None], persistence: StatePersistence | None
     ) -> None:
-        # The interval here only lets a heartbeat leave early, in a tick that is not due. The commit loop skips such
-        # ticks, so the trace would depend on it.
-        super().__init__(url, heartbeat_interval=0.0, persistence=persistence)
+        super().__init__(url, persistence=persistence)
         self._now = peer.now
         self._send = send
 

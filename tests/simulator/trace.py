@@ -47,10 +47,10 @@ class Trace:
 
     def lines(self) -> list[str]:
         """Return the kept events as text."""
-        return [f"{now:10.6f}  {what}{_format_message(frames)}" for now, what, frames in self._events]
+        return [f"{now:10.6f}  {what}{format_message(frames)}" for now, what, frames in self._events]
 
 
-def _format_message(frames: Sequence[bytes]) -> str:
+def format_message(frames: Sequence[bytes]) -> str:
     """Format a request, which starts with a routing identity. Other messages are shown as raw frames."""
     if not frames:
         return ""

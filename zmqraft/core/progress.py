@@ -75,6 +75,7 @@ class Progress:
 
     def record_sent(self, prev_index: int, last_index: int, commit_index: int, read: int) -> None:
         """Record a request with the entries up to ``last_index``, sent after read number ``read`` arrived."""
+        # The commit loop copies this in `_on_sent`.
         self.pending.append(PendingAppend(prev_index, last_index, commit_index, read))
         self.next = last_index + 1
         self.notice_at = math.inf
@@ -88,6 +89,7 @@ class Progress:
 
     def maybe_update(self, count: int) -> bool:
         """Handle the success of the ``count`` oldest requests in flight. Return whether the match index advanced."""
+        # The commit loop copies this in `_on_success`.
         _, last_index, commit_index, read = self._pop_pending(count)
         self.read_acknowledged = read
         self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
@@ -104,6 +106,7 @@ class Progress:
         A notice is delayed by ``delay`` seconds, in case a request carries the commit index first. Its commit index is
         capped at the match index. If the notice is lost, the next request carries the commit index anyway.
         """
+        # The commit loop copies this in `_maybe_send_notice`.
         if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_sent:
             return None
         if self.notice_at == math.inf:

@@ -26,6 +26,7 @@ def quorum_value(values: Mapping[str, _Number], voters: Sequence[frozenset[str]]
 
     Applied to match indexes, this is the highest index that is replicated on a quorum.
     """
+    # The commit loop copies this in `quorum_value`.
     reached: list[_Number] = []
     for group in voters:
         ascending = sorted([values.get(voter, 0) for voter in group])

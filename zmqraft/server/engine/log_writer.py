@@ -147,6 +147,7 @@ class LogWriter:
 
     def write_proposals(self) -> None:
         """Like `write`, and count `proposals` toward the next sync."""
+        # The commit loop copies this in `_write`.
         self.write()
         if self.proposals is not None:
             self.unsynced_size += self.proposals.size
@@ -154,6 +155,7 @@ class LogWriter:
 
     def sync(self) -> None:
         """Sync the whole log in the calling thread. This supersedes a background sync."""
+        # The commit loop copies this in `_persist`.
         self.running_sync = None
         self.unsynced_size = 0
         self._log.sync()
@@ -164,6 +166,7 @@ class LogWriter:
     @property
     def syncs_in_background(self) -> bool:
         """Whether the next sync belongs in the background. The sync of a new configuration always blocks."""
+        # The commit loop copies this in `_persist`.
         raft = self._raft
         is_slow = self.unsynced_size >= self._limits.background_size_min or raft.has_slow_disk
         is_eligible = raft.is_leader and raft.configuration is self.stored_configuration
@@ -213,6 +216,7 @@ class LogWriter:
 
         Only then is this leader's disk slower than the disks of a quorum, so that another leader would do better.
         """
+        # The commit loop copies this in `_next_deadline`.
         return self.running_sync is not None and self._raft.commit_index >= self.running_sync.last_index
 
     def check_sync(self, now: float) -> None:

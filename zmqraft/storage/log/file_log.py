@@ -422,6 +422,7 @@ class FileLog(IndexedLog):
 
     def _write(self, batch: EntryBatch) -> None:
         """Write entries without syncing them, and start a new file whenever the newest file is full."""
+        # The commit loop copies this in `_sync_mark`.
         while len(batch):
             file = self._files[-1]
             available = self._limits.data_size_max - file.data_size - 1
@@ -446,6 +447,7 @@ class FileLog(IndexedLog):
 
     def _mark(self) -> int:
         """Return the sync mark for the first entry that is written after a sync has begun; see ``checksum_segment``."""
+        # The commit loop copies this in `_sync_mark`.
         if self._syncing.locked():
             return MARK_SYNCING
         # The last sync has returned, but DURABLE is true only if it succeeded. A failed sync sets `failure` before it
@@ -490,6 +492,7 @@ class FileLog(IndexedLog):
 
     @property
     def _needs_spare(self) -> bool:
+        # The commit loop copies this in `_needs_preallocation`.
         newest = self._files[-1]
         spare = self._spare
         is_half_full = 2 * newest.count > newest.capacity
@@ -508,6 +511,7 @@ class FileLog(IndexedLog):
     @property
     def _needs_allocation(self) -> bool:
         """Whether the preallocated space is low, and less than the rest of the file is expected to need."""
+        # The commit loop copies this in `_needs_preallocation`.
         newest = self._files[-1]
         allocated = newest.allocated
         count = newest.count

@@ -553,6 +553,7 @@ class IndexFile:
             batch: At least one entry. All entries must fit in the file.
             mark: The sync mark of the first entry; see ``checksum_segment``.
         """
+        # The commit loop copies this in `_write`.
         count = len(self.ends)
         data_size = self.data_size
         handle = self.handle

@@ -67,6 +67,7 @@ class IdWindow:
         Within a term, the upper bound advances no faster than real time. Otherwise, each id from the future would
         extend the window for the next id.
         """
+        # The commit loop copies this in `_limit_updates`.
         ttl = self._settings.request_id_ttl
         index = self._log.request_index
         if ttl is None:

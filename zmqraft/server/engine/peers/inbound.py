@@ -253,6 +253,7 @@ class InboundRpcs:
     def _append_entries(
         self, identity: bytes, frames: Sequence[bytes], entries: EntryBatch | None, now: float
     ) -> list[bytes] | None:
+        # The commit loop copies this in `_on_append`.
         _, _, leader_id, term, prev_index, prev_term, commit_index, entry_frames = (
             Protocols.APPEND_ENTRIES.decode_request(frames)
         )

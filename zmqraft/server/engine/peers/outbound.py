@@ -128,6 +128,7 @@ class OutboundRpcs:
 
     def can_send(self, now: float) -> bool:
         """Return whether new entries could be sent now: some peer's window has capacity, or there are no peers."""
+        # The commit loop copies this in `_can_send`.
         for peer in self.peers.values():
             if peer.has_capacity or now >= peer.deadline:
                 return True
@@ -251,6 +252,8 @@ class OutboundRpcs:
             self._raft.step_heartbeat_reply(peer.id, self._checked_term(term), now)
 
     def _receive_reply(self, peer: RemotePeer, count: int, frames: Sequence[bytes], now: float) -> None:
+        # The commit loop copies this in `_on_reply`.
+
         # A role change drops all outstanding requests, so the current role determines the request type.
         if self._raft.role is Role.CANDIDATE:
             term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
@@ -357,6 +360,7 @@ class OutboundRpcs:
         With ``entries_only``, skip the peers that need no entries. ``unwritten`` holds the leader's newest entries if
         they are not written to its log yet.
         """
+        # The commit loop copies this in `_send_remaining`.
         if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
             return
         for peer in self.peers.values():
@@ -532,6 +536,7 @@ class OutboundRpcs:
         now: float,
     ) -> LinkAction | None:
         """Register an append as sent, and return its action. The frames and entries are from `_encode_append`."""
+        # The commit loop copies this in `_send_append`.
         self._raft.append_sent(peer.id, message, entries.last_index)
         if len(entries):
             return self._transfer(peer, frames, entries, entries.size, now, packed)
@@ -549,6 +554,7 @@ class OutboundRpcs:
         packed: list[bytes | memoryview] | None = None,
     ) -> LinkAction | None:
         """Return a request with ``size`` bytes of payload, or None if `send` will send it in fragments."""
+        # The commit loop copies this in `_send_append`.
         if peer.append_size_max is None:
             # The peer is not known to run zmqraft, so it gets the request unpacked and in one piece.
             timeout = max(self._entries_timeout, size / _BANDWIDTH_MIN)
@@ -574,6 +580,7 @@ class OutboundRpcs:
 
         The packed form is an extension that puts all entries into two frames. It is None for fewer than two entries.
         """
+        # The commit loop copies this in `_transmit`.
         batch = self._read_entries(message, size_max, unwritten)
         values = (self._raft.id, message.term, message.prev_index, message.prev_term, message.commit_index)
         frames = self._encode(Protocols.APPEND_ENTRIES, *values)
@@ -584,12 +591,14 @@ class OutboundRpcs:
 
     def _size_for(self, peer: RemotePeer) -> int:
         """Return the payload size for one message to a peer, in bytes."""
+        # The commit loop copies this in `_can_replicate`.
         size = self._settings.peer_msg_data_size
         if peer.append_size_max is None:
             return size
         return max(size, min(peer.append_size, peer.append_size_max))
 
     def _read_entries(self, message: SendAppend, size_max: int, unwritten: EntryBatch | None) -> EntryBatch:
+        # The commit loop copies this in `_append_end`.
         first = message.prev_index + 1
         last = message.last_index
         if message.count_max is not None:

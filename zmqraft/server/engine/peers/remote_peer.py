@@ -144,6 +144,7 @@ class RemotePeer:
     @property
     def has_capacity(self) -> bool:
         """Whether the window allows another request."""
+        # The commit loop copies this in `_on_sent`.
         outstanding = len(self.outstanding)
         if not outstanding:
             return True
@@ -177,6 +178,7 @@ class RemotePeer:
 
     def can_send_unfragmented(self, size: int, now: float) -> bool:
         """Return whether the link is estimated to carry ``size`` bytes within `TRANSFER_TIME`."""
+        # The commit loop copies this in `_append_size`.
         if now > self.large_reply_at + BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
@@ -185,6 +187,7 @@ class RemotePeer:
         self, frames: Sequence[bytes], entries: EntryBatch | None, timeout: float, now: float, size: int = 0
     ) -> Message:
         """Register a request with ``size`` bytes of payload, and return its message with the id prepended."""
+        # The commit loop copies this in `_on_sent`.
         self.message_counts[self.id] += 1
         message_id = encode_uint(self.message_counts[self.id] % (PEER_MESSAGE_ID_MAX + 1))
         message = ([message_id, *frames], entries)
@@ -269,6 +272,8 @@ class RemotePeer:
 
         `append_size` is halved only while it exceeds ``size_min``.
         """
+        # The commit loop copies this in `_adapt`.
+
         # Only a message of more than half the current size says anything about that size.
         if 2 * size > self.append_size:
             # The transfer time excludes the latency, and the wait behind the previous message.
@@ -283,6 +288,7 @@ class RemotePeer:
 
     def acknowledged_by(self, message_id: bytes) -> int:
         """Return how many of the oldest outstanding requests a reply with this id acknowledges; 0 if none."""
+        # The commit loop copies this in `_on_reply`.
         for number, request in enumerate(self.outstanding, 1):
             if request.message_id == message_id:
                 return number
@@ -290,6 +296,7 @@ class RemotePeer:
 
     def close_requests(self, count: int, now: float) -> None:
         """Remove the ``count`` oldest requests as acknowledged, and start the next request's timeout."""
+        # The commit loop copies this in `_close_requests`.
         outstanding = self.outstanding
         size = outstanding[0].size
         sent_at = outstanding[0].sent_at
