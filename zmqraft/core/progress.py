@@ -44,6 +44,24 @@ class Progress:
     Invariant: ``0 <= match < next``. If the match index is known and no request is in flight, ``next == match + 1``.
     """
 
+    # The commit loop assigns these. After a rename, that must fail.
+    __slots__ = (
+        "awaited_index",
+        "commit_sent",
+        "has_lost_data",
+        "heartbeat_at",
+        "last_contact",
+        "leaves_at",
+        "match",
+        "next",
+        "notice_at",
+        "pending",
+        "read_acknowledged",
+        "read_sent",
+        "state",
+        "url",
+    )
+
     def __init__(self, url: str, next_index: int, now: float) -> None:
         self.url = url
         #: The highest index up to which the follower's log is known to match the leader's.

@@ -69,6 +69,32 @@ class RemotePeer:
         previous: The replaced `RemotePeer` with the same id, if any.
     """
 
+    # The commit loop assigns these. After a rename, that must fail.
+    __slots__ = (
+        "_capabilities_delay",
+        "_size_min",
+        "append_size",
+        "append_size_max",
+        "capabilities_retry_at",
+        "deadline",
+        "fragments",
+        "id",
+        "is_unadmitted",
+        "large_reply_at",
+        "latency",
+        "measure_at",
+        "message_counts",
+        "outstanding",
+        "overdue_since",
+        "progress",
+        "replied_at",
+        "requests_lost",
+        "round_trip",
+        "send_seq",
+        "snapshot",
+        "snapshot_at",
+    )
+
     def __init__(
         self,
         peer_id: str,
