@@ -107,6 +107,8 @@ def _peer_counters(peer: SimulatedPeer) -> Iterator[tuple[str, int]]:
     # The commit loop keeps its own copies of the counters until it is left.
     if host.loop is not None:
         host.loop.leave()
+    # This forgets the applied batches, as the engine does in each iteration. The loop forgets only its copies of them.
+    host.engine.clients.next_deadline()
     yield from _read(host, _HOST_COUNTERS)
     if isinstance(host.machine, MachineAdapter):
         yield from _read(host, _ADAPTER_COUNTERS)
