@@ -34,7 +34,8 @@ MODULES = [
     "kernel",
 ]
 SOURCES = "_speedups"
-#: The path of each .pxd file must match the name of its module. Otherwise Cython silently does not find it.
+#: Holds the C headers. Below it, the path of each .pxd file must match the name of its module. Otherwise Cython
+#: silently does not find it.
 INCLUDE = f"{SOURCES}/include"
 #: What the source archive contains besides the package, so that the tests and benchmarks run from it.
 SDIST_TREES = ["docs", "tests", "bench", "examples", SOURCES, ".ci", ".github"]
@@ -161,6 +162,8 @@ def extensions() -> list[Extension]:
         Extension(
             f"zmqraft._speedups.{name}",
             [f"{SOURCES}/{name}.pyx"],
+            include_dirs=[INCLUDE],
+            depends=sorted(map(str, Path(INCLUDE).glob("*.h"))),
             define_macros=LIMITED_API_MACROS if LIMITED_API else [],
             py_limited_api=LIMITED_API,
         )

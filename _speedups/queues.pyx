@@ -112,7 +112,7 @@ cdef Frames *copy_frames(const Span *spans, Py_ssize_t count) except NULL nogil:
     return frames
 
 
-cdef Frames *frames_of(list items) except NULL:
+cdef Frames *copy_list(list items) except NULL:
     # The tuple keeps the bytes alive, even if the list changes. The extra span avoids malloc(0), which may return NULL.
     cdef tuple owners = tuple(items)
     cdef Span *spans = <Span *> malloc((len(owners) + 1) * sizeof(Span))
@@ -701,8 +701,8 @@ cdef class CommandQueue:
         if proposal is NULL:
             raise MemoryError()
         try:
-            proposal.payloads = frames_of(payloads)
-            proposal.member_ids = frames_of(member_ids)
+            proposal.payloads = copy_list(payloads)
+            proposal.member_ids = copy_list(member_ids)
             for number, reply_start in replies:
                 self._set_reply(generation, number, reply_start)
         except BaseException:
@@ -727,7 +727,7 @@ cdef class CommandQueue:
 
     cdef int _set_reply(self, int64_t generation, uint64_t number, reply_start) except -1:
         """Give a taken command its reply, and assign it to the next proposal. Ignore a removed or outdated command."""
-        cdef Frames *reply = frames_of([reply_start + INDEX_PLACEHOLDER])
+        cdef Frames *reply = copy_list([reply_start + INDEX_PLACEHOLDER])
         lock(self._lock)
         cdef QueuedRequest *request = self._slot(number)
         cdef bint is_taken = generation == self.generation and self._accepted <= number < self._taken
@@ -795,7 +795,7 @@ cdef class ReadQueue:
         self._count_max, self._size_max, self._unsent_size_max = limits
         self._lock = new_lock()
         start, refresh = headers
-        self._headers = frames_of([start, refresh])
+        self._headers = copy_list([start, refresh])
 
     def __dealloc__(self):
         while self._first is not NULL:
@@ -832,7 +832,7 @@ cdef class ReadQueue:
 
     def answer_refreshes(self, bytes reply not None):
         """From now on, answer each refresh without the worker: with this reply, followed by the read index."""
-        cdef Frames *frames = frames_of([reply + INDEX_PLACEHOLDER])
+        cdef Frames *frames = copy_list([reply + INDEX_PLACEHOLDER])
         lock(self._lock)
         frames, self._refresh_reply = self._refresh_reply, frames
         unlock(self._lock)
@@ -1073,7 +1073,7 @@ cdef class ReadQueue:
         """Give a taken query its reply, or with None, remove it."""
         cdef Frames *frames = NULL
         if reply is not None:
-            frames = frames_of([reply])
+            frames = copy_list([reply])
         cdef Read *previous = NULL
         lock(self._lock)
         cdef Read *item = self._first

@@ -21,15 +21,7 @@ from libc.string cimport memcmp, memcpy
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import shown
 
-cdef extern from *:
-    """
-    #if defined(__GNUC__)
-    /* Without the empty asm, GCC takes a function that only prefetches to have no effect, and drops the calls. */
-    #define zr_prefetch(address) do { __builtin_prefetch(address); __asm__ __volatile__(""); } while (0)
-    #else
-    #define zr_prefetch(address) ((void) 0)
-    #endif
-    """
+cdef extern from "macros.h":
     void zr_prefetch(const void *address) noexcept nogil
     # The number of distinct tags; see `tag_of`. As a C constant, it needs no division instruction.
     const uint64_t TAG_COUNT "((uint64_t) 0xFFFFFFFF)"
@@ -97,7 +89,7 @@ cdef inline uint64_t seconds_of(const unsigned char *request_id) noexcept:
     )
 
 
-cdef inline uint64_t packed_index(const unsigned char *record) noexcept:
+cdef inline uint64_t unpack_index(const unsigned char *record) noexcept:
     """Return the log index in a record from `RequestIndex.packed`."""
     cdef uint64_t index = 0
     cdef int position
@@ -419,7 +411,7 @@ cdef class RequestIndex:
         data = <const unsigned char *> PyBytes_AS_STRING(records)
         last = self.last_index()
         for start in range(0, size, _RECORD_SIZE):
-            index = packed_index(data + start)
+            index = unpack_index(data + start)
             if not last < index <= _INDEX_MAX:
                 raise ValueError(f"the request id of entry {index} does not follow that of entry {last}")
             extra_count = data[start + _RECORD_SIZE - 1]
@@ -427,7 +419,7 @@ cdef class RequestIndex:
             if last > _INDEX_MAX or data[start + _PREFIX_SIZE] + extra_count > 0xFF:
                 raise ValueError(f"the run of request ids at entry {index} is too long")
         for start in range(0, size, _RECORD_SIZE):
-            index = packed_index(data + start)
+            index = unpack_index(data + start)
             memcpy(request_id, data + start, _ID_SIZE)
             for offset in range(1 + data[start + _RECORD_SIZE - 1]):
                 if <int64_t> index + offset > until:

@@ -158,7 +158,7 @@ cdef inline bint is_local(Route *route) noexcept nogil:
     return route.identity_size == 4 and route.identity[0] == 0
 
 
-cdef list frames_of(Route *route):
+cdef list route_frames(Route *route):
     """Return the identity and the request id of a client."""
     cdef Span identity = Span(&route.identity[0], route.identity_size)
     return [bytes_of(identity), bytes_of(Span(&route.request_id[0], REQUEST_ID_SIZE))]
@@ -218,7 +218,7 @@ cdef class ReplyQueue:
 
     cdef list _frames(self, Py_ssize_t position):
         cdef Acknowledgement *reply = &self.acknowledgements[position]
-        cdef list frames = [*frames_of(&reply.route), _OK]
+        cdef list frames = [*route_frames(&reply.route), _OK]
         if reply.index:
             frames.append(packed_index(reply.index))
         return frames
@@ -406,7 +406,7 @@ cdef class WaitingUpdates:
         cdef list due = self._other_due
         for position in range(self._due.count):
             reply = &self._due.acknowledgements[position]
-            due.append((*frames_of(&reply.route), reply.index, reply.route.result_count))
+            due.append((*route_frames(&reply.route), reply.index, reply.route.result_count))
         self._other_due = []
         self._due.count = 0
         self.has_due = False
@@ -491,7 +491,7 @@ cdef class WaitingUpdates:
         """Return the identity and the request id of the client that waits for an index."""
         other = self._others.get(index)
         if other is None:
-            return frames_of(self._slot(index))
+            return route_frames(self._slot(index))
         identity, request_id, _, _ = other
         return [identity, request_id]
 

@@ -15,16 +15,7 @@ from libc.string cimport memcmp, memcpy
 
 import zlib
 
-cdef extern from *:
-    """
-    #ifdef Py_LIMITED_API
-    #define zr_item PyTuple_GetItem
-    #define zr_init_item(tuple, index, item) PyTuple_SetItem(tuple, index, Py_NewRef(item))
-    #else
-    #define zr_item PyTuple_GET_ITEM
-    #define zr_init_item(tuple, index, item) PyTuple_SET_ITEM(tuple, index, Py_NewRef(item))
-    #endif
-    """
+cdef extern from "macros.h":
     # These two macros do not check bounds. Items are borrowed, because changing a reference count dirties a cache line.
     PyObject *zr_item(object tuple, Py_ssize_t index)
     void zr_init_item(object tuple, Py_ssize_t index, PyObject *item)

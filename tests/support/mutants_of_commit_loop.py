@@ -87,8 +87,9 @@ def build(directory: Path) -> Path:
     source, generated, library = (directory / f"commit_loop.{suffix}" for suffix in ("pyx", "c", "so"))
     source.write_text(text + _SWITCH, encoding="utf-8")
     cython = [sys.executable, "-m", "cython", "-X", "freethreading_compatible=True", "--module-name", _MODULE]
-    subprocess.run([*cython, "-I", str(_SOURCES / "include"), str(source), "-o", str(generated)], check=True)
-    gcc = ["gcc", "-shared", "-fPIC", "-O0", "-fwrapv", "-I", sysconfig.get_paths()["include"]]
+    include = str(_SOURCES / "include")
+    subprocess.run([*cython, "-I", include, str(source), "-o", str(generated)], check=True)
+    gcc = ["gcc", "-shared", "-fPIC", "-O0", "-fwrapv", "-I", sysconfig.get_paths()["include"], "-I", include]
     if sys.platform == "darwin":
         gcc += ["-undefined", "dynamic_lookup"]
     subprocess.run([*gcc, str(generated), "-o", str(library)], check=True)

@@ -139,3 +139,10 @@ def test_copied_constants_match(module: str) -> None:
     copies = {name: eval(value) for name, value in found if name in originals.keys() - TUNED}
     assert copies == {name: originals[name] for name in copies}
     assert len(copies) == count
+
+
+def test_design_page_lists_each_module() -> None:
+    page = (SOURCES.parent / "docs/design.md").read_text(encoding="utf-8")
+    section = page.partition("## Compiled modules")[2].partition("\n#")[0]
+    listed = re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)
+    assert sorted(listed) == sorted(path.stem for path in SOURCES.glob("*.pyx"))

@@ -19,7 +19,7 @@ cdef struct Frames:
 # Release the result with `free`. Raises MemoryError.
 cdef Frames *copy_frames(const Span *spans, Py_ssize_t count) except NULL nogil
 # Like `copy_frames`, for a list of bytes objects.
-cdef Frames *frames_of(list items) except NULL
+cdef Frames *copy_list(list items) except NULL
 
 @cython.final
 cdef class Wakeup:

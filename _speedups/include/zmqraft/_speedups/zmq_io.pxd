@@ -5,10 +5,7 @@ from libc.stdint cimport uint8_t
 
 from zmqraft._speedups.frames cimport Span
 
-cdef extern from *:
-    """
-    typedef union { unsigned char opaque[64]; void *aligned; } zmqraft_msg_t;
-    """
+cdef extern from "zmq_message.h":
     ctypedef union zmqraft_msg_t:
         unsigned char opaque[64]
 

@@ -1,0 +1,144 @@
+/* CRC32C with SSE 4.2 or ARMv8 instructions where available, and otherwise with tables. For checksums.pyx. */
+
+#ifndef ZMQRAFT_CRC32C_H
+#define ZMQRAFT_CRC32C_H
+
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#if defined(__GNUC__) && defined(__x86_64__)
+  #define ZR_CRC_HARDWARE 1
+  #ifdef __clang__
+    #define ZR_CRC_TARGET __attribute__((target("crc32")))
+  #else
+    #define ZR_CRC_TARGET __attribute__((target("sse4.2")))
+  #endif
+  #define ZR_CRC_8(crc, word) ((uint32_t) __builtin_ia32_crc32di((crc), (word)))
+  #define ZR_CRC_1(crc, byte) __builtin_ia32_crc32qi((crc), (byte))
+  static int zr_crc_has_hardware(void)
+  {
+    __builtin_cpu_init();
+    return __builtin_cpu_supports("sse4.2") != 0;
+  }
+#elif defined(__GNUC__) && defined(__aarch64__) && !defined(__AARCH64EB__) \
+      && (defined(__linux__) || defined(__APPLE__))
+  #define ZR_CRC_HARDWARE 1
+  #define ZR_CRC_TARGET
+  static inline uint32_t zr_crc_8(uint32_t crc, uint64_t word)
+  {
+    __asm__(".arch_extension crc\n\tcrc32cx %w0, %w1, %x2" : "=r"(crc) : "r"(crc), "r"(word));
+    return crc;
+  }
+  static inline uint32_t zr_crc_1(uint32_t crc, uint32_t byte)
+  {
+    __asm__(".arch_extension crc\n\tcrc32cb %w0, %w1, %w2" : "=r"(crc) : "r"(crc), "r"(byte));
+    return crc;
+  }
+  #define ZR_CRC_8(crc, word) zr_crc_8((crc), (word))
+  #define ZR_CRC_1(crc, byte) zr_crc_1((crc), (byte))
+  #if defined(__linux__)
+    #include <sys/auxv.h>
+    static int zr_crc_has_hardware(void)
+    {
+      return (getauxval(AT_HWCAP) & (1UL << 7)) != 0; /* HWCAP_CRC32 */
+    }
+  #else
+    static int zr_crc_has_hardware(void) { return 1; } /* all Apple ARM CPUs have it */
+  #endif
+#endif
+
+static uint32_t zr_crc_table[8][256];
+
+/* In all implementations, the caller inverts `crc` before and after. */
+static uint32_t zr_crc_software(uint32_t crc, const unsigned char *data, size_t size)
+{
+  for (; size >= 8; data += 8, size -= 8) {
+    crc ^= (uint32_t) data[0] | (uint32_t) data[1] << 8 | (uint32_t) data[2] << 16 | (uint32_t) data[3] << 24;
+    crc = zr_crc_table[7][crc & 255] ^ zr_crc_table[6][crc >> 8 & 255] ^ zr_crc_table[5][crc >> 16 & 255]
+      ^ zr_crc_table[4][crc >> 24] ^ zr_crc_table[3][data[4]] ^ zr_crc_table[2][data[5]]
+      ^ zr_crc_table[1][data[6]] ^ zr_crc_table[0][data[7]];
+  }
+  for (; size > 0; data++, size--)
+    crc = zr_crc_table[0][(crc ^ *data) & 255] ^ crc >> 8;
+  return crc;
+}
+
+#ifdef ZR_CRC_HARDWARE
+/* A CRC instruction takes up to three cycles, but an independent one can start in each cycle. So long data is split
+   into blocks of three lanes, whose CRCs are computed side by side. This is the size of a lane, in bytes. */
+#define ZR_CRC_LANE 2048
+
+/* For each bit of a CRC, the CRC that results if only this bit is set and a lane of zeros follows. */
+static uint32_t zr_crc_shifted_bits[32];
+
+static void zr_crc_prepare_lanes(void)
+{
+  static const unsigned char zeros[ZR_CRC_LANE] = {0};
+  int bit;
+  for (bit = 0; bit < 32; bit++)
+    zr_crc_shifted_bits[bit] = zr_crc_software(1u << bit, zeros, ZR_CRC_LANE);
+}
+
+/* Continue `crc` with a lane whose own CRC, starting from 0, is `lane_crc`. This works because a CRC is linear. */
+static uint32_t zr_crc_combine(uint32_t crc, uint32_t lane_crc)
+{
+  int bit;
+  for (bit = 0; bit < 32; bit++)
+    lane_crc ^= zr_crc_shifted_bits[bit] & (0u - (crc >> bit & 1));
+  return lane_crc;
+}
+
+static inline uint64_t zr_crc_word(const unsigned char *data)
+{
+  uint64_t word;
+  memcpy(&word, data, 8);
+  return word;
+}
+
+ZR_CRC_TARGET static uint32_t zr_crc_hardware(uint32_t crc, const unsigned char *data, size_t size)
+{
+  for (; size >= 3 * ZR_CRC_LANE; data += 3 * ZR_CRC_LANE, size -= 3 * ZR_CRC_LANE) {
+    uint32_t first = crc, second = 0, third = 0;
+    size_t offset;
+    for (offset = 0; offset < ZR_CRC_LANE; offset += 8) {
+      first = ZR_CRC_8(first, zr_crc_word(data + offset));
+      second = ZR_CRC_8(second, zr_crc_word(data + ZR_CRC_LANE + offset));
+      third = ZR_CRC_8(third, zr_crc_word(data + 2 * ZR_CRC_LANE + offset));
+    }
+    crc = zr_crc_combine(zr_crc_combine(first, second), third);
+  }
+  for (; size >= 8; data += 8, size -= 8)
+    crc = ZR_CRC_8(crc, zr_crc_word(data));
+  for (; size > 0; data++, size--)
+    crc = ZR_CRC_1(crc, *data);
+  return crc;
+}
+#endif
+
+static uint32_t (*zr_crc)(uint32_t, const unsigned char *, size_t) = zr_crc_software;
+
+static void zr_crc_choose(int hardware)
+{
+  uint32_t value, number, bit;
+  for (number = 0; number < 256; number++) {
+    for (value = number, bit = 0; bit < 8; bit++)
+      value = value >> 1 ^ (0x82F63B78u & (0u - (value & 1)));
+    zr_crc_table[0][number] = value;
+  }
+  for (bit = 1; bit < 8; bit++)
+    for (number = 0; number < 256; number++)
+      zr_crc_table[bit][number] = zr_crc_table[bit - 1][number] >> 8
+        ^ zr_crc_table[0][zr_crc_table[bit - 1][number] & 255];
+  zr_crc = zr_crc_software;
+#ifdef ZR_CRC_HARDWARE
+  if (hardware && zr_crc_has_hardware()) {
+    zr_crc_prepare_lanes();
+    zr_crc = zr_crc_hardware;
+  }
+#else
+  (void) hardware;
+#endif
+}
+
+#endif
