@@ -100,7 +100,7 @@ class Driver(ABC):
         # The URLs and failures about which a warning has been logged.
         self._reported: set[tuple[str, Failure]] = set()
         self._has_reported_limit = False
-        session.connector.diagnose = self._diagnose
+        session.connector.diagnose_with(self._diagnose)
         if options.socket_options:
             # Try the options on a throwaway socket, so that invalid options raise in the client's constructor.
             with self._context.socket(zmq.DEALER) as test_socket:

@@ -60,7 +60,8 @@ class Connector:
     """Chooses the next `Link` of a session. Sans-I/O, and not thread-safe; times are in seconds.
 
     When a method returns a link, the session must switch to it. None means that the session keeps its current link.
-    Only `on_probe_reply` changes that link, which it makes READY once the leader is found.
+    Only `on_probe_reply` changes that link, which it makes READY once the leader is found. Other classes may read the
+    public attributes, but only the connector assigns them.
 
     Args:
         peers: The seeds and the spares.
@@ -87,14 +88,14 @@ class Connector:
         self._follows_leader = follows_leader
         self._grace_delay_s = grace_delay_s
         #: The interval at which an idle session searches, so that it learns of new members. Infinity disables that.
-        self.members_interval_s = members_interval_s
+        self._members_interval_s = members_interval_s
         #: Whether those searches have begun.
         self._follows_members = False
         self._link_count = 0
         #: URLs to poll for the members while the search finds no leader.
         self.polled_spares: tuple[str, ...] = ()
         #: Whether there is a poll that the driver has not taken yet.
-        self.is_poll_due = False
+        self._is_poll_due = False
 
         #: Cluster id of the first leader that responded. Peers of another cluster are ignored.
         self.cluster_id: str | None = None
@@ -103,16 +104,56 @@ class Connector:
         #: The members of each foreign cluster about which a warning has been logged.
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
 
-        #: A function that returns why the current connection gets no response, or None. The driver sets it.
+        #: Returns why the current connection gets no response, or None if that is unknown.
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Why the peer does not respond, if known. Included in timeout errors.
         self.problem: str | None = None
         #: Why the search for a leader has failed so far, or None once it succeeds. Any thread may read this.
         self.search_problem: str | None = None
         #: Whether a search that finds no leader sets `search_problem` and counts as an outage.
-        self.reports_failures = True
+        self._reports_failures = True
         #: The current outage, if any.
         self.outage: _Outage | None = None
+
+    # --- events of the session ----------------------------------------------------------------------------------------
+
+    def diagnose_with(self, diagnose: Callable[[], str | None]) -> None:
+        """Replace `diagnose`. Only a driver knows the state of the connection."""
+        self.diagnose = diagnose
+
+    def on_response(self) -> None:
+        """Record that the current peer responds, so that any earlier problem is over."""
+        self.problem = None
+
+    def on_refusal(self, reason: str) -> None:
+        """Record why the current peer has refused a probe."""
+        self.problem = reason
+
+    def on_silence(self) -> None:
+        """Record that the current peer has timed out. A single-peer session has no search that would explain why."""
+        if not self._follows_leader:
+            self.problem = self.diagnose()
+
+    def on_routing(self, *, is_local_leader: bool) -> None:
+        """Record the view of this process's own member, which reports new members from now on."""
+        self._members_interval_s = math.inf
+        # A search that began before this member was elected cannot succeed, since a member never connects to itself.
+        self._reports_failures = not is_local_leader
+
+    def on_local_leader(self) -> None:
+        """Record that this process's own member serves the requests, so that no search is needed."""
+        self.search_problem = None
+        self.end_outage()
+
+    def request_poll(self) -> None:
+        """Make a poll due."""
+        self._is_poll_due = True
+
+    def take_poll(self) -> bool:
+        """Return whether a poll is due, and count it as sent."""
+        is_due = self._is_poll_due
+        self._is_poll_due = False
+        return is_due
 
     # --- choosing the next link ---------------------------------------------------------------------------------------
 
@@ -167,12 +208,12 @@ class Connector:
         """Disconnect until a leader is needed, or the next search for new members is due."""
         link = self._disconnect()
         if self._needs_members:
-            link.deadline = now + self.members_interval_s
+            link.deadline = now + self._members_interval_s
         return link
 
     def close(self) -> Link:
         """Disconnect for good."""
-        self.members_interval_s = math.inf
+        self._members_interval_s = math.inf
         return self._disconnect()
 
     def end_phase(self, link: Link, now: float, *, is_timeout: bool) -> Link:
@@ -227,14 +268,14 @@ class Connector:
     @property
     def _needs_members(self) -> bool:
         """Whether an idle session must search. Otherwise, every member that it knows might be replaced meanwhile."""
-        return self._follows_members and self.members_interval_s < math.inf
+        return self._follows_members and self._members_interval_s < math.inf
 
     def _probe_next(self, now: float, leader_id: str | None = None) -> Link:
         """Probe the next peer, preferably the reported leader. Pause if this pass has probed all peers."""
         url = self.peers.next(leader_id)
         link = self._pause(now) if url is None else self._connect(url, now)
         if self.polled_spares:
-            self.is_poll_due = True
+            self._is_poll_due = True
         return link
 
     def _connect(self, url: str | None, now: float) -> Link:
@@ -271,6 +312,10 @@ class Connector:
         return Link(self._link_count, phase, url)
 
     # --- the cluster's identity ---------------------------------------------------------------------------------------
+
+    def pin_cluster(self, cluster_id: str | None) -> None:
+        """Accept only the peers of this cluster from now on. With None, the first leader that responds decides."""
+        self.cluster_id = cluster_id
 
     @property
     def is_cluster_gone(self) -> bool:
@@ -322,6 +367,6 @@ class Connector:
 
     def _report_failure(self, now: float) -> None:
         """Record that a probe or a whole pass has found no leader."""
-        if self.reports_failures:
+        if self._reports_failures:
             self.search_problem = self.problem or self.peers.explain() or "no peer responds"
             self.count_outage(now, self.search_problem)
