@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shlex
 import shutil
 import time
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from deploy.kubernetes import ROOT, Image, Kubernetes
+from support.markdown import code_of
 from support.namespaces import missing_for_network
 from support.process import ZMQRAFT, run_checked
 from support.tickets import EXAMPLE, Buyers, price_of
@@ -35,7 +35,7 @@ class Rehearsal:
     def follow(self, heading: str) -> None:
         """Run the commands in a section of the documentation."""
         section = (ROOT / "docs/deployment.md").read_text().partition(f"\n### {heading}\n")[2]
-        for line in re.findall(r"```sh\n(.+?)```", section, re.DOTALL)[0].replace("\\\n", "").splitlines():
+        for line in code_of(section, "sh")[0].replace("\\\n", "").splitlines():
             program, _, arguments = line.partition(" ")
             if program == "zmqraft":
                 run_checked(*ZMQRAFT, *shlex.split(arguments), cwd=self.cluster.directory)

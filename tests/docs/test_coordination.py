@@ -18,12 +18,13 @@ import zmqraft
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import EmbeddedCluster
+from support.markdown import code_of
 from zmqraft import KeyValue, LeaseLostError, Replicated, Table, command
 
 pytestmark = pytest.mark.quick
 
 PAGE = (Path(__file__).parents[2] / "docs/coordination.md").read_text(encoding="utf-8")
-BLOCKS = re.findall(r"^```(?:python|sql)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+BLOCKS = code_of(PAGE, "python", "sql")
 
 
 class Office(Replicated):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -14,10 +13,11 @@ import pytest
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
+from support.markdown import code_of
 from support.process import NEW_CLUSTER_WARNING, PYTHON, program_text, run_process
 
 PAGE = (Path(__file__).parents[2] / "docs/deploys.md").read_text(encoding="utf-8")
-PROGRAM, UPGRADE, EXPAND, SWITCH, CONTRACT = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+PROGRAM, UPGRADE, EXPAND, SWITCH, CONTRACT = code_of(PAGE, "python")
 BROKEN = UPGRADE.replace("self.charges.migrate(convert)", "pass")
 
 

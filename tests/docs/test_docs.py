@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from support.markdown import prose_of
 from zmqraft.config.settings import DataSettings, Settings
 from zmqraft.config.validation import camel_case
 from zmqraft.protocol import FramesProtocol, Protocols
@@ -23,9 +24,10 @@ PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT /
 SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests", ROOT / "examples/tickets"]
 
 
+@functools.cache
 def prose(page: Path) -> str:
     """Return the text of a page without its code blocks."""
-    return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+    return prose_of(page.read_text(encoding="utf-8"))
 
 
 def headings(page: Path) -> list[str]:

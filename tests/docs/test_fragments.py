@@ -19,6 +19,7 @@ from prometheus_client import CollectorRegistry
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
+from support.markdown import code_of
 from zmqraft import JobQueue, KeyValue, Peer
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.testing import LocalCluster, MemoryPeer, check_state_machine
@@ -36,7 +37,7 @@ def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def blocks(page: str) -> list[str]:
     text = (Path(__file__).parents[2] / f"docs/{page}.md").read_text(encoding="utf-8")
-    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return code_of(text, "python")
 
 
 def run(source: str, /, **given: Any) -> dict[str, Any]:

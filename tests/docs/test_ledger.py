@@ -17,11 +17,11 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, replace_ports
 from support.local_cluster import wait_for
+from support.markdown import code_of, prose_of
 from support.process import Process, pytest_command, run_checked
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/ledger.md").read_text(encoding="utf-8")
-PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture
@@ -45,14 +45,14 @@ def test_types(ledger: Path) -> None:
 
 def test_excerpts_match_the_example() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "examples/ledger").glob("*.py"))
-    excerpts = PYTHON_BLOCK.findall(GUIDE)
+    excerpts = code_of(GUIDE, "python")
     assert excerpts
     for excerpt in excerpts:
         assert excerpt in source or textwrap.indent(excerpt, "    ") in source
 
 
 def test_guide(ledger: Path) -> None:
-    page = replace_ports(PYTHON_BLOCK.sub("", GUIDE))
+    page = replace_ports(prose_of(GUIDE))
     page = re.sub(r"\b(zmqraft|uvicorn) (?=init|alarm|--factory)", rf"{sys.executable} -m \1 ", page)
     page = page.replace("python read_model", f"{sys.executable} read_model")
     lines = [shlex.split(line) for line in re.findall(r"^    (.*)$", page, re.MULTILINE)]

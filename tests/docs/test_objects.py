@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.command import replace_ports
+from support.markdown import blocks_of
 from support.process import NEW_CLUSTER_WARNING, pytest_command, run_process
 from zmqraft import ObjectLimits
 
@@ -22,7 +23,13 @@ def read(page: str) -> str:
 
 def blocks(page: str) -> list[tuple[str, str]]:
     """Return the programs of a page, each with its output."""
-    return re.findall(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```$)?", read(page), re.MULTILINE | re.DOTALL)
+    programs: list[tuple[str, str]] = []
+    for language, code, before in blocks_of(read(page)):
+        if language == "python":
+            programs.append((code, ""))
+        elif language == "text" and before == "\n":
+            programs[-1] = (programs[-1][0], code)
+    return programs
 
 
 LOCAL_START, QUICK_START, *OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")

@@ -22,6 +22,7 @@ from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.embedded import SECRET, EmbeddedCluster
 from support.local_cluster import wait_for
+from support.markdown import blocks_of, code_of
 from zmqraft import KeyValue
 
 ROOT = Path(__file__).parents[2]
@@ -46,18 +47,20 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
 @pytest.mark.parametrize("name", ["recipes", "migration", "django", "log-layer", "log-clients", "log-subscribers"])
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
-    shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    programs = [block for block in blocks_of(page) if block.language == "python"]
+    captions = [re.search(r"\n`examples/([\w/]+\.py)`:\n\n\Z", program.before) for program in programs]
+    shown = [(caption[1], program.code) for caption, program in zip(captions, programs, strict=True) if caption]
     # Some snippets are not files. test_fragments.py, test_shutdown.py, test_streaming.py and
     # simulation/test_calls.py run them.
     snippet_counts = {"log-layer": 3, "log-clients": 6, "log-subscribers": 1}
-    assert len(shown) == page.count("```python") - snippet_counts.get(name, 0)
+    assert len(shown) == len(programs) - snippet_counts.get(name, 0)
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
 
 
 def test_log_layer_testing_example() -> None:
     page = (ROOT / "docs/log-deploys.md").read_text(encoding="utf-8")
-    check, failover = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    check, failover = code_of(page, "python")
     for snippet in (check, failover):
         subprocess.run([sys.executable, "-W", "error", "-c", snippet], cwd=ROOT / "examples", check=True)
 

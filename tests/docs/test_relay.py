@@ -14,13 +14,14 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
+from support.markdown import code_of
 from support.process import PYTHON, Process, program
 from zmqraft.testing import LocalCluster
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/streaming"
 GUIDE = (ROOT / "docs/streaming.md").read_text(encoding="utf-8")
-(INSERT,) = re.findall(r"```python\n([^`]*INSERT INTO outbox[^`]*)```", GUIDE)
+(INSERT,) = [code for code in code_of(GUIDE, "python") if "INSERT INTO outbox" in code]
 
 
 def column(path: str, query: str) -> list[object]:

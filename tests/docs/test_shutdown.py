@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 import zmqraft.asyncio
 from support.local_cluster import free_url
+from support.markdown import code_of
 from support.process import PYTHON, Process
 from zmqraft import ZmqRaftProducer
 from zmqraft.testing import LocalCluster
@@ -49,7 +50,7 @@ with contextlib.suppress(asyncio.CancelledError):
 
 
 def block(text: str) -> str:
-    (found,) = [each for each in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if text in each]
+    (found,) = [each for each in code_of(GUIDE, "python") if text in each]
     return found
 
 

@@ -21,6 +21,7 @@ import yaml
 
 from support.command import WAIT_TIMEOUT_S, replace_ports
 from support.local_cluster import wait_for
+from support.markdown import code_of
 from support.process import PYTHON, ZMQRAFT, Process, disk_usage_mib, run_checked
 from support.process_cluster import ProcessCluster
 from zmqraft import ZmqRaftClient
@@ -208,7 +209,7 @@ def test_pipeline_under_faults(tmp_path: Path) -> None:
 
 
 def blocks(language: str, page: str = GUIDE) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    return code_of(page, language)
 
 
 @pytest.mark.quick

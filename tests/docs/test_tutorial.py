@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, replace_ports
+from support.markdown import blocks_of, code_of
 from support.process import Process
 
 ROOT = Path(__file__).parents[2]
@@ -32,11 +33,11 @@ VARIABLE = re.compile(
 
 def steps(text: str) -> Iterator[tuple[str, str]]:
     """Yield each command with its output. An ``sh`` block is one command that prints nothing."""
-    for language, block in re.findall(r"^```(sh|console)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
+    for language, block, _ in blocks_of(text):
         if language == "sh":
             # The tests already run in an environment with these packages.
             yield re.sub(r"^(python3 -m venv|pip install) .*\n", "", block, flags=re.MULTILINE), ""
-        else:
+        elif language == "console":
             yield from re.findall(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)
 
 
@@ -113,7 +114,7 @@ def test_commands_print_what_is_shown(tmp_path: Path) -> None:
 
 def test_excerpts_match_example() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in EXAMPLE.glob("*.py"))
-    excerpts = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+    excerpts = code_of(PAGE, "python")
     parts = [part.strip() for excerpt in excerpts for part in excerpt.split("...\n")]
     assert parts
     assert [part for part in parts if part not in source] == []

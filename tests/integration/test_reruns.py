@@ -39,7 +39,7 @@ def test_fails_once():
     [
         ("integration", "raise TimeoutError('the first time')", True),
         ("integration", "assert total is None", False),
-        ("integration", "assert run(['sh', '-c', 'kill -ABRT $$']).returncode == 0", False),
+        ("integration", "assert run(['false']).returncode == 0", False),
         ("integration", "print('replicas have diverged'); raise TimeoutError", False),
         ("integration", "os._exit(1)", False),
         ("integration", "os.remove('has run'); raise TimeoutError", False),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from pathlib import Path
 
 from support.command import replace_ports
+from support.markdown import code_of
 from support.node import NodeProcess
 from support.process import Process
 from support.zmq_raft_page import PAGE, code_in, read_tables
@@ -29,7 +29,7 @@ def test_example_runs_in_mixed_cluster(tmp_path: Path) -> None:
     """One peer runs the Node.js version, and two run the Python version."""
     page = replace_ports(PAGE.read_text(encoding="utf-8"))
     for language, name in (("js", "votes.js"), ("python", "votes.py")):
-        (source,) = re.findall(rf"^```{language}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+        (source,) = code_of(page, language)
         (tmp_path / name).write_text(source, encoding="utf-8")
     with (
         Process("node", "votes.js", "a", cwd=tmp_path) as a,

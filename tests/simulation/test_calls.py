@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
@@ -22,6 +21,7 @@ from simulator.disk import DISK_SIZE
 from simulator.histories import HistoryError, Operation, check_key_values
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
+from support.markdown import code_of
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.constants import APPLY, COMMIT_NOTICE, READ_INDEX, REQUEST_UPDATE, UPDATES
@@ -453,7 +453,7 @@ def test_refused_batch_gives_each_caller_only_its_own_id() -> None:
 def documented_retry_loop(cluster: CallCluster) -> Any:
     """Return the function of docs/log-clients.md, "When an update fails", on the cluster's clocks."""
     page = (Path(__file__).parents[2] / "docs/log-clients.md").read_text(encoding="utf-8")
-    (source,) = re.findall(r"## When an update fails.*?```python\n(.*?)```", page, re.DOTALL)
+    source, *_ = code_of(page.partition("## When an update fails")[2], "python")
     names: dict[str, Any] = {}
     exec(source, names)
     numbers = itertools.count()

@@ -17,19 +17,8 @@ from zmqraft.errors import NotLeaderError, RequestTimeoutError
 _RERUN_PATHS = ("tests/integration/", "tests/docs/")
 #: The tests that inject faults, and the contract of the log layer.
 _NEVER_RERUN = re.compile(r"/faults/|test_contract\.py|test_failover\.py|kill")
-#: Most assertions can show a lost, repeated or stale update. These are only about leadership or an exit status.
-_HARMLESS = re.compile(r"""assert \S+(\.state [!=]= "\w+"|\.(leader_id|term|returncode) [!=]= [\w.]+)(,.*)?""")
-
-
-def _is_harmless(item: pytest.Item, error: pytest.ExceptionInfo[BaseException]) -> bool:
-    """Return whether a failure can be the fault of a busy machine, and says nothing about data."""
-    if not error.errisinstance((AssertionError, pytest.fail.Exception)):
-        return error.errisinstance((OSError, RequestTimeoutError, NotLeaderError, subprocess.TimeoutExpired))
-    own_entries = [entry for entry in error.traceback if entry.path == item.path] or error.traceback
-    statement = str(own_entries[-1].statement).strip()
-    if re.match(r"timed out|did not get", str(error.value)):
-        return not re.search(r" ([=!<>]=|[<>]|in|is) ", statement)  # Unless it has waited for a value.
-    return bool(_HARMLESS.fullmatch(statement))
+#: The errors that a busy machine can cause, and that say nothing about data. Any assertion may show a lost update.
+_HARMLESS = (OSError, RequestTimeoutError, NotLeaderError, subprocess.TimeoutExpired)
 
 
 def _forbids_rerun(item: pytest.Item, error: pytest.ExceptionInfo[BaseException] | None, output: str) -> bool:
@@ -38,7 +27,7 @@ def _forbids_rerun(item: pytest.Item, error: pytest.ExceptionInfo[BaseException]
         return True
     if error is None:
         return False
-    return bool(ALARMING.search("".join(traceback.format_exception(error.value)))) or not _is_harmless(item, error)
+    return not error.errisinstance(_HARMLESS) or bool(ALARMING.search("".join(traceback.format_exception(error.value))))
 
 
 class Reruns:

@@ -18,6 +18,8 @@ import pytest
 import yaml
 from markdown_it import MarkdownIt
 
+from support.markdown import blocks_of
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -42,7 +44,7 @@ def test_description_has_no_relative_links(tmp_path: Path) -> None:
     assert relative_targets(description) == []
     assert "Tutorial (`docs/tutorial.md`)" in description
     # The code blocks are unchanged.
-    assert description.split("```")[1::2] == readme.split("```")[1::2]
+    assert [block.code for block in blocks_of(description)] == [block.code for block in blocks_of(readme)]
 
 
 def test_checkouts_keep_no_credentials() -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft
+from support.markdown import code_of
 
 HERE = Path(__file__).parents[1]
 
@@ -23,7 +24,7 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     pages = [HERE.parent / "README.md", *sorted((HERE.parent / "docs").glob("*.md"))]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     files = {path: path.read_text(encoding="utf-8") for path in sorted((HERE.parent / "examples").glob("*.py"))}
-    shown = {*re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)} - {*files.values()}
+    shown = {*code_of(text, "python")} - {*files.values()}
     # A block without an import is a fragment, whose names are undefined.
     shown = {source for source in shown if re.search(r"^(from \S+ )?import ", source, re.MULTILINE)}
     # Django has no types, and `main` is another block of its page. The tests in tests/docs run these examples.
