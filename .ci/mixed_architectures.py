@@ -4,7 +4,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from support.process_cluster import ProcessCluster
+from support.clusters.process_cluster import ProcessCluster
 from zmqraft.protocol import new_request_id
 
 FOREIGN = "1"

@@ -21,7 +21,7 @@ from bench.harness.loadgen import CLIENT_KEYS, SECRET, ZmqCluster
 from bench.harness.processes import Process, Worker
 from bench.harness.workloads import blocking_latency_ms
 from support.command import free_ports
-from support.tcp_proxy import Links
+from support.network.tcp_proxy import Links
 from zmqraft import Client, KeyValue, Peer, __version__
 from zmqraft import asyncio as aio
 from zmqraft._accel import EXTENSIONS

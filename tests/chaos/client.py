@@ -24,7 +24,7 @@ from typing import Any
 
 from chaos.history import THROUGH_PEER, Recorder, value_of
 from simulator.histories import Operation
-from support.both_clients import Proxy
+from support.clusters.both_clients import Proxy
 from zmqraft import Client as StoreClient
 from zmqraft import DiskFullError, KeyValue, RequestExpiredError, RequestTimeoutError
 from zmqraft.asyncio import Client as AsyncStoreClient

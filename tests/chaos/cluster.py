@@ -16,8 +16,8 @@ from typing import Any
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
 from simulator.histories import Operation
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.process import PYTHON, Process
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import ClosedError, RequestError

@@ -19,7 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from chaos.run import INVALID, OK, VIOLATION, Report, supported_kinds
-from support.namespaces import ISOLATED, missing_for_network
+from support.network.namespaces import ISOLATED, missing_for_network
 from support.process import PYTHON, Process
 
 #: A run hangs if its timeline has no new event for this long. Each step has a shorter timeout of its own. The total

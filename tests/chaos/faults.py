@@ -23,10 +23,10 @@ from random import Random
 from chaos.cluster import ChaosCluster, ChaosError, Clients, is_stopped, wait_until
 from chaos.network import CLIENTS, Cut, Network
 from chaos.schedule import Fault, log_uniform
+from support.clusters.process_cluster import SECRET
 from support.missing import missing_for_loop, missing_for_strace
-from support.namespaces import Route
+from support.network.namespaces import Route
 from support.process import Process, run_process
-from support.process_cluster import SECRET
 from zmqraft import RequestExpiredError, RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigUpdateRefusedError

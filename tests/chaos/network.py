@@ -1,4 +1,4 @@
-"""Connect the processes of a run, through `support.namespaces` or TCP proxies, and cut the links between them.
+"""Connect the processes of a run, through `support.network.namespaces` or TCP proxies, and cut the links between them.
 
 `block` cuts links in one direction each and returns the cut. Cuts may overlap: a link works again when all of its cuts
 are lifted. A cut counts the traffic that it blocked.
@@ -13,9 +13,9 @@ from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from support.command import free_ports
-from support.namespaces import Route
+from support.network.namespaces import Route
+from support.network.tcp_proxy import Link, Links
 from support.process import PROXIED
-from support.tcp_proxy import Link, Links
 
 #: The nodes on which clients run.
 CLIENTS = ("c1", "c2")

@@ -25,7 +25,7 @@ from typing import Any
 from unittest import mock
 
 import zmqraft.asyncio
-from support.process_cluster import SECRET
+from support.clusters.process_cluster import SECRET
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.protocol import LogEntry

@@ -31,9 +31,9 @@ from chaos.history import THROUGH_PEER, check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
 from chaos.schedule import KINDS, Fault, draw_faults, draw_has_keys, draw_size, draw_workload
 from simulator.histories import HistoryError, Operation, check_key_values
-from support.loop_file_system import mounted
-from support.namespaces import NamespaceNetwork
-from support.process_cluster import SECRET
+from support.clusters.process_cluster import SECRET
+from support.network.namespaces import NamespaceNetwork
+from support.storage.loop_file_system import mounted
 from zmqraft import Client, DiskFullError, KeyValue
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import LogEntry, new_request_id

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from chaos.run import VIOLATION, Report
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, command_lines
-from support.local_cluster import wait_for
-from support.namespaces import missing_for_network
+from support.network.namespaces import missing_for_network
 from support.process import Process, program
 
 CODE = "import sys; from chaos.command import main; sys.exit(main())"

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from chaos.faults import Tracer, missing_for
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from support.process import Process, program
 
 

@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from chaos.producers import HEADER, LARGE_SIZE, PRODUCERS
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from support.process import PYTHON, Process
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import RequestError

@@ -25,10 +25,10 @@ import pytest
 import zmqraft.asyncio
 from chaos.producers import HEADER, LARGE_SIZE
 from chaos.test_order import ProducerCluster
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
-from support.process_cluster import SECRET, ProcessCluster
-from support.tcp_proxy import Links
+from support.network.tcp_proxy import Links
 from zmqraft import ClosedError, ProducerError, RequestTimeoutError, ZmqRaftProducer
 from zmqraft.protocol import new_request_id
 

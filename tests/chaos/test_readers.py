@@ -22,11 +22,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from support.both_clients import Clients
+from support.clusters.both_clients import Clients
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from support.process import ZMQRAFT, Process
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.protocol.schema import Protocols
 
 ROUND_COUNT = int(os.environ.get("ZMQRAFT_READER_ROUNDS", "1"))

@@ -20,12 +20,12 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import ScriptCluster
+from support.clusters.applications import ScriptCluster
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
+from support.docs.web import DJANGO, Browser, cluster_env, django_site, documented_arguments, gunicorn
 from support.process import ZMQRAFT, disk_usage_mib, resident_kib, run_checked
-from support.process_cluster import SECRET
-from support.web import DJANGO, Browser, cluster_env, django_site, documented_arguments, gunicorn
 from zmqraft import Client, JobQueue, KeyValue
 
 DURATION_S = 60 * float(os.environ.get("ZMQRAFT_SOAK_MINUTES", "0.1"))

@@ -25,8 +25,8 @@ from typing import Any
 import yaml
 import zmq
 
-from support.local_cluster import wait_for
-from support.namespaces import NamespaceNetwork
+from support.clusters.local_cluster import wait_for
+from support.network.namespaces import NamespaceNetwork
 from support.process import Process, run_checked
 
 ROOT = Path(__file__).parents[2]

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.docs.tickets import EXAMPLE
 from support.process import run_checked, run_process
-from support.tickets import EXAMPLE
 
 
 # The oldest version that the manifest supports, and the newest one that the validator knows.

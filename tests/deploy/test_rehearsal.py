@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from deploy.kubernetes import ROOT, Image, Kubernetes
-from support.markdown import code_of
-from support.namespaces import missing_for_network
+from support.docs.markdown import code_of
+from support.docs.tickets import EXAMPLE, Buyers, price_of
+from support.network.namespaces import missing_for_network
 from support.process import ZMQRAFT, run_checked
-from support.tickets import EXAMPLE, Buyers, price_of
 
 
 class Rehearsal:

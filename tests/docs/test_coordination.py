@@ -16,9 +16,9 @@ import pytest
 
 import zmqraft
 import zmqraft.asyncio
+from support.clusters.embedded import EmbeddedCluster
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from zmqraft import KeyValue, LeaseLostError, Replicated, Table, command
 
 pytestmark = pytest.mark.quick

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import KeyValueCluster
+from support.clusters.applications import KeyValueCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from support.process import NEW_CLUSTER_WARNING, PYTHON, program_text, run_process
 
 PAGE = (Path(__file__).parents[2] / "docs/deploys.md").read_text(encoding="utf-8")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.markdown import prose_of
+from support.docs.markdown import prose_of
 from zmqraft.config.settings import DataSettings, Settings
 from zmqraft.config.validation import camel_case
 from zmqraft.protocol import FramesProtocol, Protocols

@@ -17,9 +17,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
-from support.local_cluster import wait_for
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from zmqraft import JobQueue, KeyValue, Peer
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.testing import LocalCluster, MemoryPeer, check_state_machine

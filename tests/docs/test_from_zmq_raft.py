@@ -14,9 +14,9 @@ import pytest
 
 import zmqraft
 from support.command import printed
-from support.logs import batch_of, make_entry
-from support.reference import is_public
-from support.zmq_raft_page import Table, code_in, read_tables
+from support.docs.reference import is_public
+from support.storage.logs import batch_of, make_entry
+from support.zmq_raft.page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions
 from zmqraft.client.io.base import LogClientBase
 from zmqraft.common import StateMachineWriter

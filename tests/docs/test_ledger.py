@@ -15,9 +15,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, replace_ports
-from support.local_cluster import wait_for
-from support.markdown import code_of, prose_of
+from support.docs.markdown import code_of, prose_of
 from support.process import Process, pytest_command, run_checked
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.command import replace_ports
-from support.markdown import blocks_of
+from support.docs.markdown import blocks_of
 from support.process import NEW_CLUSTER_WARNING, pytest_command, run_process
 from zmqraft import ObjectLimits
 

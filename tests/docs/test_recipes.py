@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 from websockets.sync.client import connect
 
-from support.applications import ScriptCluster
+from support.clusters.applications import ScriptCluster
+from support.clusters.embedded import SECRET, EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.embedded import SECRET, EmbeddedCluster
-from support.local_cluster import wait_for
-from support.markdown import blocks_of, code_of
+from support.docs.markdown import blocks_of, code_of
 from zmqraft import KeyValue
 
 ROOT = Path(__file__).parents[2]

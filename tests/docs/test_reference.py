@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from support.reference import DOCUMENTED, MEMBERS, MODULES, exports, is_public
+from support.docs.reference import DOCUMENTED, MEMBERS, MODULES, exports, is_public
 
 ROOT = Path(__file__).parents[2]
 #: These pages are for contributors.
@@ -75,7 +75,7 @@ def test_asyncio_classes_list_the_members_of_their_counterparts() -> None:
 
 
 def test_public_api_is_as_recorded() -> None:
-    module = "tests.support.public_api"
+    module = "tests.support.docs.public_api"
     path = "tests/docs/public_api.txt"
     actual = subprocess.check_output([sys.executable, "-m", module], cwd=ROOT, text=True)
     recorded = (ROOT / path).read_text(encoding="utf-8")

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from support.process import PYTHON, Process, program
 from zmqraft.testing import LocalCluster
 

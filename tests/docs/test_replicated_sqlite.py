@@ -17,12 +17,12 @@ from unittest import mock
 
 import pytest
 
-from support import sqlite_peer
+from support.apps import sqlite_peer
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_url, replace_ports
-from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import PYTHON, ZMQRAFT, Process, run_checked, run_process, run_python
-from support.process_cluster import ProcessCluster
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import CommandError, ConfigurationError
 from zmqraft.protocol import EntryType
@@ -455,7 +455,7 @@ def kill(cluster: ProcessCluster, name: str) -> None:
 
 
 def kill_at(cluster: ProcessCluster, name: str, point: str) -> None:
-    """Kill a process of `support.sqlite_peer` once it has frozen at a point. If the peer is down, start it first."""
+    """Kill a process of `sqlite_peer` once it has frozen at a point. If the peer is down, start it first."""
     request = cluster.directory / f"freeze-{name}"
     request.write_text(point)
     process = cluster.running.get(name) or cluster.launch(name, cwd=cluster.directory)

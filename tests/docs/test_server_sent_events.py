@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from support.browser import CHROMIUM, open_page
+from support.apps.totals import Totals
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import wait_for
+from support.docs.browser import CHROMIUM, open_page
 from support.process import PYTHON, Process, resident_kib
-from support.process_cluster import ProcessCluster
-from support.totals import Totals
 from zmqraft import ZmqRaftProducer
 from zmqraft.testing import LocalCluster
 

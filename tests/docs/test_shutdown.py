@@ -16,8 +16,8 @@ import pytest
 from click.testing import CliRunner
 
 import zmqraft.asyncio
-from support.local_cluster import free_url
-from support.markdown import code_of
+from support.clusters.local_cluster import free_url
+from support.docs.markdown import code_of
 from support.process import PYTHON, Process
 from zmqraft import ZmqRaftProducer
 from zmqraft.testing import LocalCluster

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from support.reference import ENTRIES
+from support.docs.reference import ENTRIES
 from zmqraft.cli.commands import zmqraft_group
 
 ROOT = Path(__file__).parents[2]

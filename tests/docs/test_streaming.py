@@ -19,11 +19,11 @@ from typing import Any
 import pytest
 import yaml
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, replace_ports
-from support.local_cluster import wait_for
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from support.process import PYTHON, ZMQRAFT, Process, disk_usage_mib, run_checked
-from support.process_cluster import ProcessCluster
 from zmqraft import ZmqRaftClient
 from zmqraft.testing import LocalCluster
 from zmqraft.testing.elections import repeated

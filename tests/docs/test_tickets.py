@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from support.applications import ScriptCluster
+from support.clusters.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.tickets import EXAMPLE, Buyers, price_of, request
+from support.docs.tickets import EXAMPLE, Buyers, price_of, request
 
 HOSTS = "abc"
 

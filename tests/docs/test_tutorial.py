@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, replace_ports
-from support.markdown import blocks_of, code_of
+from support.docs.markdown import blocks_of, code_of
 from support.process import Process
 
 ROOT = Path(__file__).parents[2]

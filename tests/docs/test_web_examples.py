@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import ScriptCluster
+from support.clusters.applications import ScriptCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import wait_for
+from support.docs.web import DJANGO, EXAMPLES, Browser, django_site, documented_arguments, gunicorn, three_hosts
 from support.process import program_text
-from support.web import DJANGO, EXAMPLES, Browser, django_site, documented_arguments, gunicorn, three_hosts
 
 
 @pytest.fixture

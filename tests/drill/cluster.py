@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from drill.forks import ForkedPeer, ForkServer
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, run_command
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.errors import RequestError, StorageError
 from zmqraft.protocol.url import with_key

@@ -15,7 +15,7 @@ import pytest
 
 from support.builds import BUILDS, build_module, module_over
 from support.fuzzing import check_cost, corpus_of, fuzz, mutated, mutated_frames, ticket_frames
-from support.golden import golden_frames, load
+from support.zmq_raft.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
 from zmqraft.constants import RESEND
 from zmqraft.errors import CommandError, RemoteProtocolError

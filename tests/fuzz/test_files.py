@@ -14,8 +14,8 @@ import pytest
 
 from simulator.disk import SimulatedDisk
 from support.fuzzing import fuzz, mutated
-from support.golden import COMPAT
-from support.logs import read_all
+from support.storage.logs import read_all
+from support.zmq_raft.golden import COMPAT
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, StatePersistence

@@ -14,8 +14,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from support.executors import NO_DATA, START_US, WRITER, Leader, contents, reloaded
 from support.fuzzing import check_cost, fuzz, mutated
+from support.virtual.executors import NO_DATA, START_US, WRITER, Leader, contents, reloaded
 from zmqraft import Replicated, command
 from zmqraft.constants import OBJECT_QUERY
 from zmqraft.errors import CorruptionError, DiskFullError, RemoteProtocolError, ReplicaFailedError, ZmqRaftError

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from support.fuzzing import fuzz
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.protocol import EntryType, FramesProtocol, LogEntry, Protocols, encode_json, encode_uint, new_request_id

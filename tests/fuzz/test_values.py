@@ -24,7 +24,7 @@ from uuid import UUID
 import pydantic
 import pytest
 
-from support import values
+from support.apps import values
 from support.builds import BUILDS
 from support.fuzzing import check_cost, fuzz, mutated
 from zmqraft.cli.output import portable

@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 from golden import app
 from golden.app import Office, Seat, Till
-from support.executors import NO_DATA
-from support.inline_cluster import InlineCluster, InlineMember
+from support.virtual.executors import NO_DATA
+from support.virtual.inline_cluster import InlineCluster, InlineMember
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.protocol.keys import Caller, KeyRole

@@ -14,7 +14,7 @@ from unittest.mock import MagicMock, patch
 import zmqraft
 from golden import app, files, history, wire
 from golden.wire import Samples
-from support.django_settings import configure_django
+from support.apps.django_settings import configure_django
 from zmqraft import JobQueue, KeyValue, constants
 from zmqraft.api import SnapshotContext, SnapshotStore
 from zmqraft.backup.download import Head

@@ -13,7 +13,7 @@ from golden import app
 from golden.files import plain_entries, request_id
 from golden.history import START_SECONDS
 from simulator.disk import SimulatedDisk
-from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
+from support.virtual.virtual_cluster import SECRET, WALL_START, VirtualCluster
 from zmqraft import KeyValue, constants, errors
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols, packing, results
 from zmqraft.replicated import manifests, messages

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft.asyncio
-from support.variants import Words
+from support.clusters.variants import Words
 from zmqraft import KeyValue, Peer, ZmqRaft
 
 

@@ -28,9 +28,9 @@ from unittest.mock import Mock
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.guests import ASYNCIO, BLOCKING, CLIENTS, SECRET, Guest, settings_of
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.guests import ASYNCIO, BLOCKING, CLIENTS, SECRET, Guest, settings_of
-from support.local_cluster import wait_for
 from support.process import run_program
 from zmqraft import Client, ClosedError, KeyValue, Peer, _process
 from zmqraft._logging import LOG_QUEUE, get_logger

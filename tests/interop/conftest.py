@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.node import install_modules, missing_for_node
+from support.zmq_raft.node import install_modules, missing_for_node
 
 HERE = Path(__file__).parent
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.process_cluster import SECRET
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
 from zmqraft.api import StateMachineBase
 from zmqraft.errors import NotSupportedError
 from zmqraft.protocol import LogEntry

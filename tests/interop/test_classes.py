@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 from support.command import replace_ports
-from support.markdown import code_of
-from support.node import NodeProcess
+from support.docs.markdown import code_of
 from support.process import Process
-from support.zmq_raft_page import PAGE, code_in, read_tables
+from support.zmq_raft.node import NodeProcess
+from support.zmq_raft.page import PAGE, code_in, read_tables
 
 
 def test_docs_list_all_classes_and_members() -> None:

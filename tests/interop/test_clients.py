@@ -9,17 +9,17 @@ from typing import NamedTuple
 
 import pytest
 
-from support.both_clients import Clients
+from support.apps.exclusive import Appender
+from support.clusters.both_clients import Clients
+from support.clusters.local_cluster import cluster_settings, wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.exclusive import Appender
-from support.fake_peers import numbers
-from support.local_cluster import cluster_settings, wait_for
-from support.logs import batch_of, compact_to, make_entry
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node_clients import NodeClient
+from support.network.fake_peers import numbers
 from support.process import ZMQRAFT, program
-from support.process_cluster import SECRET, ProcessCluster
-from support.writers import commit_with_ids
+from support.storage.logs import batch_of, compact_to, make_entry
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
+from support.zmq_raft.node_clients import NodeClient
+from support.zmq_raft.writers import commit_with_ids
 from zmqraft import RequestExpiredError
 from zmqraft.api import SnapshotContext
 from zmqraft.client import ClientOptions, SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient

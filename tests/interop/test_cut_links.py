@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from support.mixed_cluster import MixedCluster
-from support.node import LONG
-from support.tcp_proxy import Link, Links
-from support.writers import Writers, wait_all
+from support.network.tcp_proxy import Link, Links
+from support.zmq_raft.mixed_cluster import MixedCluster
+from support.zmq_raft.node import LONG
+from support.zmq_raft.writers import Writers, wait_all
 
 #: How many links are changed in each cluster, and the longest pause between two changes, in seconds.
 CUTS = 200 if LONG else 20

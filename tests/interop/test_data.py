@@ -15,12 +15,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from support.local_cluster import wait_for
-from support.logs import compact_to
-from support.node import NodeProcess
-from support.node_clients import entry_of
-from support.process_cluster import read_log
-from support.zmq_raft_files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import read_log
+from support.storage.logs import compact_to
+from support.zmq_raft.files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries
+from support.zmq_raft.node import NodeProcess
+from support.zmq_raft.node_clients import entry_of
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id, request_id_to_base64

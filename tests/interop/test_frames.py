@@ -17,8 +17,8 @@ from typing import Any
 
 import msgpack
 
-from support.logs import random_entry
-from support.node import LONG, NodeProcess
+from support.storage.logs import random_entry
+from support.zmq_raft.node import LONG, NodeProcess
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import ABSENT, FramesProtocol, Protocols
 

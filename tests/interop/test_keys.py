@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from support.clusters.process_cluster import SECRET
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.process_cluster import SECRET
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
 

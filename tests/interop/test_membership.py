@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
-from support.logs import compact_to
-from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
-from support.node import NodeProcess
-from support.process_cluster import SECRET
-from support.writers import Writers, wait_all
+from support.storage.logs import compact_to
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
+from support.zmq_raft.node import NodeProcess
+from support.zmq_raft.writers import Writers, wait_all
 from zmqraft.api import SnapshotContext
 from zmqraft.server import FileLog
 from zmqraft.storage import SnapshotFile

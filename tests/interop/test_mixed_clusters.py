@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node import LONG, NodeProcess
-from support.process_cluster import SECRET
-from support.writers import Writers, wait_all
+from support.clusters.process_cluster import SECRET
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
+from support.zmq_raft.node import LONG, NodeProcess
+from support.zmq_raft.writers import Writers, wait_all
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import FileLog, RaftPersistence
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from support.browser import CHROMIUM, open_page
 from support.command import free_ports
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
+from support.docs.browser import CHROMIUM, open_page
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
-from support.local_cluster import wait_for
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.process_cluster import SECRET, ProcessCluster
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotLeaderError, RequestTimeoutError
 from zmqraft.protocol import Protocols

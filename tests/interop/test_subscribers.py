@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import wait_for
-from support.mixed_cluster import NODE, PYTHON, MixedCluster
-from support.node_clients import NodeClient, NodeSubscriber
-from support.process_cluster import SECRET
-from support.writers import commit_all, commit_with_ids
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET
+from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster
+from support.zmq_raft.node_clients import NodeClient, NodeSubscriber
+from support.zmq_raft.writers import commit_all, commit_with_ids
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerSub, ZmqRaftSubscriber
 from zmqraft.constants import DISCARD_MARKER
 from zmqraft.protocol import LogEntry, new_request_id

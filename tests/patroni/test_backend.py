@@ -11,8 +11,8 @@ import pytest
 from patroni.dcs import AbstractDCS, get_dcs
 from patroni.exceptions import DCSError, PatroniFatalException
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
 
 Connect = Callable[..., AbstractDCS]
 

@@ -26,7 +26,7 @@ import psycopg2
 import pytest
 import yaml
 
-from support.namespaces import PORT, NamespaceNetwork, missing_for_network
+from support.network.namespaces import PORT, NamespaceNetwork, missing_for_network
 from support.process import ZMQRAFT, Process, run_checked, run_process
 
 NODES = ("a", "b", "c")

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from support.guests import ASYNCIO, BLOCKING, Guest
+from support.clusters.guests import ASYNCIO, BLOCKING, Guest
 
 
 class Late:

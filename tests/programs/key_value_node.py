@@ -1,4 +1,4 @@
-"""A node of `support.applications.KeyValueCluster`.
+"""A node of `support.clusters.applications.KeyValueCluster`.
 
 It evaluates each line of its input, and prints the result as JSON.
 The code and the expressions of the tests run in this module, and use its imports.

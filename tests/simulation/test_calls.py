@@ -21,7 +21,7 @@ from simulator.disk import DISK_SIZE
 from simulator.histories import HistoryError, Operation, check_key_values
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
-from support.markdown import code_of
+from support.docs.markdown import code_of
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.session.entries_request import EntriesRequest
 from zmqraft.constants import APPLY, COMMIT_NOTICE, READ_INDEX, REQUEST_UPDATE, UPDATES

@@ -1,8 +1,9 @@
 """A model test of deploys: jobs, keys, timers, leases, the quota, a full disk, rollbacks and upgrades, all at once.
 
-A run takes random steps on a real executor (`support/inline_cluster.py`), with the releases of one application
-(`support/releases.py`). After each step, it compares the data with a model of plain dicts, which follows the contract
-in docs/deploys.md. **Every call and every deploy must succeed, unless one of the `Reason` values below applies.**
+A run takes random steps on a real executor (`support/virtual/inline_cluster.py`), with the releases of one application
+(`support/apps/releases.py`). After each step, it compares the data with a model of plain dicts, which follows the
+contract in docs/deploys.md. **Every call and every deploy must succeed, unless one of the `Reason` values below
+applies.**
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from unittest import mock
 
 import pytest
 
-from support.executors import START_US
-from support.inline_cluster import InlineCluster
-from support.releases import KINDS, Release, build
+from support.apps.releases import KINDS, Release, build
+from support.virtual.executors import START_US
+from support.virtual.inline_cluster import InlineCluster
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.errors import DecodeError, DiskFullError, QuotaExceededError, SchemaError
 from zmqraft.replicated.store import timers

@@ -10,7 +10,7 @@ from simulator.comparison import DIFFERENCE, compare_seed
 from simulator.drifts import DRIFTS, Drift
 from simulator.run import Workload
 from support.builds import BUILDS, COMPILED
-from support.mutant import changed
+from support.mutants.patches import changed
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")]
 

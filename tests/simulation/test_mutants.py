@@ -14,10 +14,10 @@ import pytest
 from _pytest.outcomes import Failed
 
 from simulator.run import Workload, run_seed
-from support import mutants_of_commit_loop
 from support.builds import BUILDS, COMPILED
-from support.mutant import TESTS, Mutant, MutantError, Scenario, changed
-from support.mutants import MUTANTS, first_seed, workload_for
+from support.mutants import commit_loop
+from support.mutants.catalog import MUTANTS, first_seed, workload_for
+from support.mutants.patches import TESTS, Mutant, MutantError, Scenario, changed
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ZmqRaftError
 
@@ -62,11 +62,11 @@ def test_simulator_catches_mutant(mutant: Mutant, pytestconfig: pytest.Config) -
 def test_simulator_catches_mutants_of_commit_loop(tmp_path: Path) -> None:
     """This is one test, so that the module is built only once."""
     pytest.importorskip("Cython")
-    command = [sys.executable, "-m", mutants_of_commit_loop.__name__, str(mutants_of_commit_loop.build(tmp_path))]
+    command = [sys.executable, "-m", commit_loop.__name__, str(commit_loop.build(tmp_path))]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(TESTS), *sys.path])}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert result.stdout.count(": seed ") == len(mutants_of_commit_loop.MUTANTS)
+    assert result.stdout.count(": seed ") == len(commit_loop.MUTANTS)
 
 
 def test_patching_missing_code_fails() -> None:

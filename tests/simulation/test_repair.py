@@ -11,7 +11,7 @@ from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
 from simulator.peer import SimulatedPeer
 from simulator.repair import SimulatedRepair
-from support.logs import request_id_at
+from support.storage.logs import request_id_at
 from zmqraft.constants import REQUEST_ENTRIES, REQUEST_UPDATE
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import Protocols

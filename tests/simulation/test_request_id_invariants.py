@@ -6,7 +6,7 @@ import pytest
 
 from simulator.fault_plan import Fault
 from simulator.run import Workload, run_seed
-from support.mutant import Patch, changed
+from support.mutants.patches import Patch, changed
 from zmqraft.protocol.snapshot_requests import RequestIdPages
 from zmqraft.server.engine.clients.requests import ClientRequests
 

@@ -30,8 +30,8 @@ from simulator.run import OBJECTS, PLAIN, REPLICA_SHARE, SUBSCRIBER_SHARE, Workl
 from simulator.thresholds import draw_thresholds
 from simulator.trace import Trace
 from support.builds import BUILDS, COMPILED
-from support.mutant import changed
-from support.mutants import MUTANTS, first_seed
+from support.mutants.catalog import MUTANTS, first_seed
+from support.mutants.patches import changed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
 from zmqraft.server.engine.engine import Engine

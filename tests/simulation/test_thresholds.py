@@ -7,7 +7,7 @@ import pytest
 from simulator import command
 from simulator.run import Workload, needed_thresholds, run_seed
 from simulator.thresholds import FILE_SIZE, THRESHOLDS, default_of, draw_thresholds, shrunk
-from support.mutant import changed
+from support.mutants.patches import changed
 from zmqraft._accel import EXTENSIONS
 from zmqraft.client.io.waiting import InFlightLimit
 from zmqraft.server.host import host

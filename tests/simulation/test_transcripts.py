@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.transcripts import TranscriptError, check, rewritten
+from support.virtual.transcripts import TranscriptError, check, rewritten
 
 TRANSCRIPTS = Path(__file__).parent / "transcripts"
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from support.loop_file_system import mounted
 from support.process import run_checked
+from support.storage.loop_file_system import mounted
 
 
 def linux_only(requirement: str) -> pytest.MarkDecorator:

@@ -21,7 +21,7 @@ ZMQRAFT = (*PYTHON, "-m", "zmqraft")
 #: Lets child processes import the zmqraft under test, and the test packages.
 PYTHONPATH = os.pathsep.join([str(Path(zmqraft.__file__).resolve().parents[1]), str(Path(__file__).parents[1])])
 #: The environment of peers that reach each other through proxies.
-PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied"), PYTHONPATH])}
+PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "network/proxied"), PYTHONPATH])}
 
 #: The line that a peer with objects logs on its first start.
 NEW_CLUSTER_WARNING = re.compile(r"^\w+: (?:created a new, empty cluster|for development only).*\n", re.MULTILINE)

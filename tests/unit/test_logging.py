@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import zmqraft
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
 from support.process import PYTHON, program, run_checked, run_process
 from zmqraft import Client, KeyValue, Peer
 from zmqraft._logging import LOG_QUEUE, get_logger

@@ -18,7 +18,7 @@ import pytest
 import yaml
 from markdown_it import MarkdownIt
 
-from support.markdown import blocks_of
+from support.docs.markdown import blocks_of
 
 ROOT = Path(__file__).parents[2]
 

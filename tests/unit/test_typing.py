@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft
-from support.markdown import code_of
+from support.docs.markdown import code_of
 
 HERE = Path(__file__).parents[1]
 
@@ -32,7 +32,7 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     assert shown
     # PySyncObj does not support type checkers.
     paths = [path for path, source in files.items() if "from pysyncobj" not in source]
-    paths += sorted((HERE / "support").glob("typed_*.py"))
+    paths += sorted((HERE / "support/apps").glob("typed_*.py"))
     for number, source in enumerate(sorted(shown)):
         paths.append(tmp_path / f"example_{number}.py")
         paths[-1].write_text(source, encoding="utf-8")
@@ -60,7 +60,7 @@ def test_pyright_reports_same_errors(tmp_path: Path) -> None:
     """pyright also reports every unnecessary ``type: ignore``."""
     settings = {"extraPaths": [str(Path(zmqraft.__file__).parents[1])], "reportUnnecessaryTypeIgnoreComment": "error"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings), encoding="utf-8")
-    shutil.copy(HERE / "support/typed_objects.py", tmp_path)
+    shutil.copy(HERE / "support/apps/typed_objects.py", tmp_path)
     result = subprocess.run(
         [sys.executable, "-m", "pyright", "--project", tmp_path], capture_output=True, text=True, check=False
     )

@@ -11,8 +11,8 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.embedded import EmbeddedCluster
-from support.local_cluster import WITH_SECRET
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import WITH_SECRET
 from support.process import program, run_python
 from zmqraft import KeyValue
 from zmqraft.errors import ConfigurationError

@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from support.process import Env, Process, program, run_checked, run_process
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol import Protocols
 

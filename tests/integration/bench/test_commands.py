@@ -20,10 +20,10 @@ from bench.harness.toolchain import missing_tools
 from bench.scenarios import compare, goals, scale, streaming
 from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, command_lines
-from support.local_cluster import wait_for
 from support.missing import linux_only
-from support.namespaces import missing_for_network
+from support.network.namespaces import missing_for_network
 from zmqraft import __version__
 from zmqraft._accel import EXTENSIONS
 

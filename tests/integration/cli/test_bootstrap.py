@@ -6,9 +6,9 @@ import json
 import shutil
 from pathlib import Path
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import run_command
-from support.local_cluster import wait_for
-from support.process_cluster import ProcessCluster
 from zmqraft.protocol import new_request_id
 
 

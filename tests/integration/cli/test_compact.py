@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
-from support.local_cluster import wait_for
-from support.logs import make_entry
 from support.process import program_text
+from support.storage.logs import make_entry
 from zmqraft.config.loading import load_settings
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer

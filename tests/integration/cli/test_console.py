@@ -11,8 +11,8 @@ from unittest import mock
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, WITH_SECRET
 from support.command import run_command
-from support.local_cluster import SECRET, WITH_SECRET
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
 from zmqraft.testing import LocalCluster

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
-from support.logs import batch_of, make_entry
 from support.missing import linux_only
+from support.storage.logs import batch_of, make_entry
 from zmqraft.cli.output import decode_msgpack
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.protocol import EntryType, LogEntry

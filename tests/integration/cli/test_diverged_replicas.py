@@ -6,10 +6,10 @@ import re
 import subprocess
 from pathlib import Path
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.local_cluster import wait_for
 from support.process import ZMQRAFT, program
-from support.process_cluster import ProcessCluster
 from zmqraft.cli.keys import create_key
 
 ROOT = Path(__file__).parents[3]

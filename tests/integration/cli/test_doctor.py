@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.config.loading import load_settings

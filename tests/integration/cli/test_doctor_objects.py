@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from support.clusters.embedded import SECRET, EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
-from support.embedded import SECRET, EmbeddedCluster
-from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.replicated.leader.clock import LeaderClock

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import SteadyCluster, wait_for
+from support.clusters.variants import Words
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
-from support.local_cluster import SteadyCluster, wait_for
 from support.process import running_peer
-from support.variants import Words
 from zmqraft.config.loading import load_settings
 from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key

@@ -7,8 +7,8 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from support.clusters.local_cluster import wait_for
 from support.command import assert_fails_in_one_line, free_url, printed, run_command
-from support.local_cluster import wait_for
 from zmqraft import LeaseLostError, Peer
 
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import assert_fails_in_one_line, free_ports, printed, run_command, write_config
-from support.local_cluster import wait_for
 from support.missing import linux_only
+from support.network.tcp_proxy import Links
 from support.process import ZMQRAFT, Process, running_peer
-from support.tcp_proxy import Links
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.testing import LocalCluster
 from zmqraft.utils import NO_RESPONSE

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, WITH_SECRET, wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
-from support.fake_peers import SECRET as FAKE_SECRET
-from support.fake_peers import FakePeers, Frames, fake_peers
-from support.local_cluster import SECRET, WITH_SECRET, wait_for
+from support.network.fake_peers import SECRET as FAKE_SECRET
+from support.network.fake_peers import FakePeers, Frames, fake_peers
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.schema import Protocols

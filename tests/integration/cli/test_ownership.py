@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import run_command, write_config
-from support.embedded import EmbeddedCluster
-from support.local_cluster import wait_for
 from zmqraft import KeyValue
 from zmqraft.cli.keys import create_key
 from zmqraft.cli.restore import listening

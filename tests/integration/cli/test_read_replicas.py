@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import SteadyCluster, wait_for
+from support.clusters.variants import Words
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
-from support.local_cluster import SteadyCluster, wait_for
 from support.process import running_peer
-from support.variants import Words
 from zmqraft import KeyValue, Peer
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import CorruptionError
@@ -238,7 +238,7 @@ def test_offline_tools(cluster: SteadyCluster, config: Path, tmp_path: Path) -> 
     index = cluster.peers["d"].last_applied
     cluster.peers["d"].close()
     compaction = run_command(
-        "data", "compact", "-c", config, "-s", "support.variants:Words", "--force", "--index", str(index), "d"
+        "data", "compact", "-c", config, "-s", "support.clusters.variants:Words", "--force", "--index", str(index), "d"
     )
     assert compaction.returncode == 0, compaction.stderr
     for command in ("verify", "inspect"):

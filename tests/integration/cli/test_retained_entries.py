@@ -16,12 +16,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from support.apps.sqlite_stores import SqliteLogWithSnapshots, open_log
+from support.clusters.local_cluster import SECRET, SteadyCluster, steady, transfer_leadership, wait_for
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
-from support.local_cluster import SECRET, SteadyCluster, steady, transfer_leadership, wait_for
 from support.missing import linux_only
-from support.sqlite_stores import SqliteLogWithSnapshots, open_log
-from support.tcp_proxy import Links
-from support.writers import commit_all
+from support.network.tcp_proxy import Links
+from support.zmq_raft.writers import commit_all
 from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft, ZmqRaftProducer
 from zmqraft.api import LogStore, SnapshotBase
 from zmqraft.backup import download

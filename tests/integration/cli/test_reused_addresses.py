@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings
 from support.command import assert_fails_in_one_line, run_command, write_config
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings
 from zmqraft.cli.keys import create_key
 from zmqraft.config.settings import DataSettings
 from zmqraft.server.monitor.source import source_of

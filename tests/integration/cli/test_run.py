@@ -16,8 +16,8 @@ from unittest import mock
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
-from support.local_cluster import wait_for
 from support.missing import linux_only
 from support.process import ZMQRAFT, Process, running_peer
 from zmqraft.cli.run import _Supervisor, _watchdog, run_peer

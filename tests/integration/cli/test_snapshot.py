@@ -11,8 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import (
+    SECRET,
+    WITH_SECRET,
+    SteadyCluster,
+    admitted,
+    cluster_settings,
+    steady,
+    wait_for,
+)
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, admitted, cluster_settings, steady, wait_for
 from zmqraft import KeyValue, Peer
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.cli import main

@@ -12,8 +12,8 @@ from unittest import mock
 import pytest
 import yaml
 
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, printed, run_command, write_config
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from zmqraft import Client, KeyValue, Observer, Peer, ZmqRaftClient, ZmqRaftProducer
 from zmqraft import asyncio as aio
 from zmqraft.cli.keys import create_key

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import assert_fails_in_one_line, free_url, printed, run_command
-from support.local_cluster import wait_for
 from zmqraft import Peer, Replicated, Table, command
 from zmqraft.replicated.store import timers
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.both_clients import Clients
-from support.fake_peers import FakePeers, fake_peers
+from support.clusters.both_clients import Clients
+from support.network.fake_peers import FakePeers, fake_peers
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.both_clients import Clients, until
-from support.fake_peers import SECRET, FakePeers, Frames
+from support.clusters.both_clients import Clients, until
+from support.network.fake_peers import SECRET, FakePeers, Frames
 from zmqraft.asyncio import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.client.io.sockets import ZmqSocketBase

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from support.fake_peers import numbers
-from support.recording_peer import recording_peer
+from support.clusters.recording_peer import recording_peer
+from support.network.fake_peers import numbers
 from zmqraft.errors import CommandError
 
 Apply = Callable[[bytes], Coroutine[Any, Any, bytes | None]]

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from support.both_clients import Clients
+from support.clusters.both_clients import Clients
+from support.clusters.local_cluster import SECRET, wait_for
+from support.clusters.variants import Cluster, Variant
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import numbers
-from support.local_cluster import SECRET, wait_for
-from support.variants import Cluster, Variant
+from support.network.fake_peers import numbers
 from zmqraft.client.session import session
 from zmqraft.errors import NotSupportedError, ProducerError, RequestExpiredError
 from zmqraft.protocol import new_request_id, request_id_seconds

@@ -15,9 +15,9 @@ from unittest.mock import patch
 import pytest
 import zmq
 
+from support.clusters.local_cluster import wait_for
 from support.command import free_ports
-from support.fake_peers import SECRET, FakePeers, fake_peers
-from support.local_cluster import wait_for
+from support.network.fake_peers import SECRET, FakePeers, fake_peers
 from support.process import run_program, run_python
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber, ZmqSocketBase
 from zmqraft.client.arguments import ClientKeywords, Urls

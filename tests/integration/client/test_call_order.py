@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import SECRET, cluster_settings
+from support.clusters.recording_peer import Recorder, recording_peer
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import numbers
-from support.local_cluster import SECRET, cluster_settings
-from support.recording_peer import Recorder, recording_peer
+from support.network.fake_peers import numbers
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.errors import RequestTimeoutError

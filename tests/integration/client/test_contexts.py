@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import zmq
 
+from support.clusters.embedded import SECRET, EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.embedded import SECRET, EmbeddedCluster
-from support.local_cluster import wait_for
 from support.process import run_program, run_python
 from zmqraft.client import ZmqRaftSubscriber
 

@@ -9,9 +9,9 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from support.both_clients import Clients, until
+from support.clusters.both_clients import Clients, until
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.protocol import new_request_id
 
 IN_FLIGHT = 50

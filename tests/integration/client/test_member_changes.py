@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from support.both_clients import Clients
+from support.clusters.both_clients import Clients
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import SECRET as FAKE_SECRET
-from support.fake_peers import FakePeers
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
+from support.network.fake_peers import SECRET as FAKE_SECRET
+from support.network.fake_peers import FakePeers
 from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError, NotSupportedError, RequestError
 from zmqraft.protocol import Protocols, decode_json

@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
-from support.both_clients import Clients, no_leaks, until
+from support.clusters.both_clients import Clients, no_leaks, until
+from support.clusters.local_cluster import free_url, wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import SECRET, FakePeers, numbers
-from support.local_cluster import free_url, wait_for
+from support.network.fake_peers import SECRET, FakePeers, numbers
 from support.process import run_python
 from zmqraft import LogEntry, StateMachineBase, ZmqRaftProducer
 from zmqraft._logging import LOG_QUEUE

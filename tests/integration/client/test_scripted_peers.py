@@ -13,9 +13,9 @@ import msgpack
 import pytest
 import zmq
 
-from support.both_clients import Clients, until
+from support.clusters.both_clients import Clients, until
 from support.command import free_ports
-from support.fake_peers import SECRET, FakePeers, Frames, fake_peers, numbers
+from support.network.fake_peers import SECRET, FakePeers, Frames, fake_peers, numbers
 from zmqraft.client import ClusterInfo, LogInfo, SnapshotChunk
 from zmqraft.constants import ABSENT, CONFIG_UPDATE, DENIED, REQUEST_UPDATE
 from zmqraft.errors import (

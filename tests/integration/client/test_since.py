@@ -20,9 +20,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import zmqraft.asyncio
+from support.apps.sqlite_stores import SqliteLogWithSnapshots
+from support.clusters.local_cluster import SECRET, SteadyCluster
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
-from support.local_cluster import SECRET, SteadyCluster
-from support.sqlite_stores import SqliteLogWithSnapshots
 from zmqraft.api import LogBase, SnapshotBase, StateMachineBase
 from zmqraft.backup.download import download
 from zmqraft.backup.file import Backup

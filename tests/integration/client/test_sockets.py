@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import zmq
 
-from support.both_clients import Clients, until
-from support.fake_peers import SECRET, FakePeers
+from support.clusters.both_clients import Clients, until
+from support.network.fake_peers import SECRET, FakePeers
 
 pytestmark = pytest.mark.quick
 

@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
-from support.both_clients import until
+from support.clusters.both_clients import until
+from support.clusters.local_cluster import SECRET, cluster_settings, free_url, wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import fake_peers, numbers
-from support.local_cluster import SECRET, cluster_settings, free_url, wait_for
+from support.network.fake_peers import fake_peers, numbers
 from support.process import run_program, run_python
 from zmqraft._logging import LOG_QUEUE
 from zmqraft._process import SIGNAL_CHECK_INTERVAL_S

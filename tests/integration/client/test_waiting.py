@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from support.both_clients import Clients
+from support.clusters.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S
-from support.fake_peers import SECRET, FakePeers
+from support.network.fake_peers import SECRET, FakePeers
 from support.process import Process, run_python
 from zmqraft.asyncio import ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError

@@ -14,8 +14,8 @@ from django.test import override_settings
 from limits.errors import StorageError
 from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateLimiter
 
+from support.apps.django_settings import configure_django
 from support.command import free_url
-from support.django_settings import configure_django
 from support.process import run_program
 from zmqraft import Client, KeyValue, Replicated, RequestError, command
 from zmqraft.contrib.connection import Connection

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.missing import deselect, missing_for_loop, missing_for_namespace, missing_for_strace
-from support.namespaces import missing_for_network
+from support.network.namespaces import missing_for_network
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

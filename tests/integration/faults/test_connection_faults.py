@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import zmq
 
-from support.both_clients import Clients
+from support.clusters.both_clients import Clients
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.process import run_program
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress

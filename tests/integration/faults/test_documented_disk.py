@@ -11,9 +11,9 @@ from random import Random
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, SteadyCluster, wait_for
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
-from support.local_cluster import SECRET, SteadyCluster, wait_for
-from support.writers import commit_all
+from support.zmq_raft.writers import commit_all
 from zmqraft import LogEntry, StateMachineBase, ZmqRaft
 from zmqraft.api import SnapshotBase
 from zmqraft.config.loading import load_settings

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import wait_for
-from support.process_cluster import ProcessCluster, Writer, check_entries
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster, Writer, check_entries
 
 #: strace counts the calls of each thread separately. The first ones fail while the peer starts.
 CALLS = range(1, 51) if os.environ.get("ZMQRAFT_FAULTS") == "all" else (3, 30)

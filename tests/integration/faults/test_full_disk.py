@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster, Writer
 from support.command import WAIT_TIMEOUT_S, free_url, run_command
-from support.local_cluster import wait_for
-from support.loop_file_system import mounted
-from support.process_cluster import ProcessCluster, Writer
+from support.storage.loop_file_system import mounted
 from zmqraft import KeyValue, Peer
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import DiskFullError

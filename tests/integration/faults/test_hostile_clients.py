@@ -12,13 +12,13 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S
-from support.floods import FLOODS
-from support.local_cluster import wait_for
 from support.missing import linux_only
+from support.network.floods import FLOODS
 from support.process import resident_kib
-from support.process_cluster import ProcessCluster
-from support.writers import commit_all
+from support.zmq_raft.writers import commit_all
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys

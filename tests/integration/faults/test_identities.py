@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import SteadyCluster, steady, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
-from support.local_cluster import SteadyCluster, steady, wait_for
 from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
 from zmqraft.config.loading import load_settings

@@ -14,8 +14,8 @@ from random import Random
 
 import pytest
 
-from support.local_cluster import wait_for
-from support.process_cluster import ProcessCluster, Writer
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster, Writer
 
 ROUNDS = int(os.environ.get("ZMQRAFT_KILL_ROUNDS", "5"))
 WRITERS = 3

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from support.builds import BUILDS, COMPILED
-from support.local_cluster import wait_for
-from support.process_cluster import ProcessCluster, Writer, check_entries
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster, Writer, check_entries
 
 
 def test_majority_with_deleted_data_stops_acknowledging(tmp_path: Path) -> None:

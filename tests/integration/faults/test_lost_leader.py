@@ -12,10 +12,10 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import transfer_leadership, wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
-from support.local_cluster import transfer_leadership, wait_for
-from support.process_cluster import SECRET, ProcessCluster
-from support.tcp_proxy import Links
+from support.network.tcp_proxy import Links
 from zmqraft.client import ZmqRaftClient
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.config.loading import load_settings

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import KeyValueCluster
+from support.clusters.applications import KeyValueCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
-from support.namespaces import PORT, Connection, NamespaceNetwork
+from support.network.namespaces import PORT, Connection, NamespaceNetwork
 
 pytestmark = pytest.mark.network
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from support.apps.totals import Totals
+from support.clusters.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import (
     WAIT_TIMEOUT_S,
     assert_fails_in_one_line,
@@ -17,9 +19,7 @@ from support.command import (
     run_command,
     write_config,
 )
-from support.local_cluster import SECRET, WITH_SECRET, SteadyCluster, cluster_settings, wait_for
-from support.tcp_proxy import Links
-from support.totals import Totals
+from support.network.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import PeerAddress, Settings

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.applications import KeyValueCluster
+from support.clusters.applications import KeyValueCluster
 
 #: The timeout of a write that must not be acknowledged. On a slow machine, the check is only weaker.
 REFUSED_S = 2.0

@@ -7,9 +7,9 @@ import time
 from concurrent.futures import Future, wait
 from pathlib import Path
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
-from support.local_cluster import wait_for
-from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol.keys import AUTHORIZED_NAME

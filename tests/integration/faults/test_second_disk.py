@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import SteadyCluster, admitted, cluster_settings
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.local_cluster import SteadyCluster, admitted, cluster_settings
-from support.logs import compact_to, fill
-from support.loop_file_system import bound, mounted
 from support.process import run_python
+from support.storage.logs import compact_to, fill
+from support.storage.loop_file_system import bound, mounted
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.cli.keys import create_key
 from zmqraft.config.settings import Settings

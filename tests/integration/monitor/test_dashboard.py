@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from support.browser import CHROMIUM, Page, open_page
+from support.clusters.local_cluster import SECRET, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, run_command
-from support.local_cluster import SECRET, cluster_settings, wait_for
+from support.docs.browser import CHROMIUM, Page, open_page
 from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient

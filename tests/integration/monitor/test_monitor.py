@@ -22,8 +22,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, write_config
-from support.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
 from support.process import running_peer
 from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.embedded import EmbeddedCluster
+from support.clusters.embedded import EmbeddedCluster
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from unittest import mock
 
 import pytest
 
+from support.clusters.embedded import EmbeddedCluster, Item, Shop, TooManyError
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster, Item, Shop, TooManyError
 from support.process import run_python
 from zmqraft.asyncio import Client, Observer, Peer
 

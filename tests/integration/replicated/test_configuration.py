@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, printed, run_command, write_config
-from support.local_cluster import wait_for
 from support.process import Process
 from zmqraft import Client, ConfigurationError, KeyValue, ObjectLimits, Observer, Peer, QuotaExceededError
 from zmqraft.config.loading import load_settings

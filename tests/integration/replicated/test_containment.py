@@ -10,11 +10,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from support.applications import KeyValueCluster
-from support.embedded import EmbeddedCluster
-from support.local_cluster import RawClient
+from support.clusters.applications import KeyValueCluster
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import RawClient
+from support.clusters.process_cluster import SECRET
 from support.process import program_text
-from support.process_cluster import SECRET
 from zmqraft import (
     AccessDeniedError,
     Client,

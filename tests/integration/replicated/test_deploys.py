@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from support.applications import KeyValueCluster
+from support.clusters.applications import KeyValueCluster
+from support.clusters.embedded import SECRET, EmbeddedCluster
+from support.clusters.local_cluster import admitted, wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import SECRET, EmbeddedCluster
-from support.local_cluster import admitted, wait_for
 from zmqraft import (
     Client,
     CommandError,

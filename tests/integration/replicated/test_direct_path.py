@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from support.clusters.embedded import HOOKS, EmbeddedCluster, Item, Shop, TooManyError
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import HOOKS, EmbeddedCluster, Item, Shop, TooManyError
-from support.local_cluster import wait_for
 from zmqraft import Client, Peer, _process
 from zmqraft import asyncio as aio
 from zmqraft.client.io import io_thread

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import zmq
 
+from support.clusters.local_cluster import cluster_settings, key_of_peer, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import cluster_settings, key_of_peer, wait_for
 from support.process import run_program, run_python
 from zmqraft import KeyValue, Peer
 from zmqraft.server.builder import build_peer

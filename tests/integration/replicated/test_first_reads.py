@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.embedded import SECRET, EmbeddedCluster, Item, Shop
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import SECRET, EmbeddedCluster, Item, Shop
-from support.local_cluster import wait_for
 from zmqraft import ClosedError, ConfigurationError, Observer, RequestTimeoutError
 
 READS: list[Callable[[Shop], object]] = [

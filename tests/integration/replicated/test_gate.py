@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster
-from support.local_cluster import wait_for
 from zmqraft import (
     JobQueue,
     KeyValue,

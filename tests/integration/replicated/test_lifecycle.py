@@ -20,9 +20,9 @@ import pytest
 
 import zmqraft.asyncio
 import zmqraft.server
+from support.clusters.embedded import HOOKS, SECRET, EmbeddedCluster, Shop
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import HOOKS, SECRET, EmbeddedCluster, Shop
-from support.local_cluster import wait_for
 from support.process import open_descriptors
 from zmqraft import ClosedError, ConfigurationError, PeerFailedError, RequestTimeoutError
 from zmqraft.api import StateMachineBase

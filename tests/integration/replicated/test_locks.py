@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.embedded import EmbeddedCluster
-from support.local_cluster import wait_for
 from support.process import PYTHON, Process, program
 from zmqraft import (
     AccessDeniedError,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from support.clusters.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, timeout_error
 from support.command import free_ports
-from support.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, timeout_error
 from zmqraft import Client, ClosedError
 
 

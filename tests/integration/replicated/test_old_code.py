@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import wait_for
 from support.command import free_url
-from support.local_cluster import wait_for
 from support.process import PYTHON, Process
 from zmqraft import ConfigurationError, Peer
 from zmqraft.replicated.node.hosting import catalog_of

@@ -14,12 +14,12 @@ import msgpack
 import pytest
 from prometheus_client import generate_latest
 
-from support.applications import KeyValueCluster
-from support.backups import objects_backup, packed
+from support.clusters.applications import KeyValueCluster
+from support.clusters.embedded import SECRET, EmbeddedCluster, Shop
+from support.clusters.local_cluster import RawClient, wait_for
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.embedded import SECRET, EmbeddedCluster, Shop
-from support.local_cluster import RawClient, wait_for
 from support.process import program_text
+from support.storage.backups import objects_backup, packed
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.cli import status as status_command
 from zmqraft.client import ZmqRaftPeerClient

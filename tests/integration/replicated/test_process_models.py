@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
-from support.local_cluster import wait_for
 from support.process import Process, program_text, run_program
 from zmqraft import KeyValue, Peer
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from support.applications import ScriptCluster
+from support.apps.journal import Journal
+from support.clusters.applications import ScriptCluster
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.journal import Journal
-from support.local_cluster import wait_for
 from support.process import program
 from zmqraft import Client, KeyValue, Peer
 
@@ -38,7 +38,7 @@ def kill_each_peer(cluster: ScriptCluster, script: str) -> list[str]:
 def test_calls_survive_kill_of_any_peer(tmp_path: Path) -> None:
     """No call of the other peers fails, and each one takes effect once."""
     with ScriptCluster(tmp_path) as cluster:
-        cluster.write("journal.py", (ROOT / "tests/support/journal.py").read_text(encoding="utf-8"))
+        cluster.write("journal.py", (ROOT / "tests/support/apps/journal.py").read_text(encoding="utf-8"))
         lines = kill_each_peer(cluster, "journal.py")
         with Client(cluster.peers, secret="demo", timeout=WAIT_TIMEOUT_S) as client:
             counts = client.query(Journal.all_counts)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.embedded import EmbeddedCluster
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster
 from zmqraft import HistoryLostError, JobQueue, KeyValue, Peer, Replicated, command
 from zmqraft.testing import MemoryPeer
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.embedded import EmbeddedCluster
-from support.local_cluster import wait_for
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import wait_for
 from zmqraft import JobQueue, KeyValue
 from zmqraft.asyncio import Client
 from zmqraft.client.session import connector

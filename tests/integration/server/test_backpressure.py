@@ -14,10 +14,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from support.clusters.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.hostile import RawConnection
-from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from support.missing import linux_only
+from support.network.hostile import RawConnection
 from support.process import run_program
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber

@@ -12,9 +12,9 @@ from typing import Any, cast
 import pytest
 import zmq
 
+from support.clusters.local_cluster import SECRET, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.hostile import RawConnection
-from support.local_cluster import SECRET, cluster_settings, wait_for
+from support.network.hostile import RawConnection
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.protocol import EntryBatch, new_request_id

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 import zmq
 
-from support.golden import load
-from support.local_cluster import SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
+from support.clusters.local_cluster import SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
+from support.zmq_raft.golden import load
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import (
     EntryBatch,

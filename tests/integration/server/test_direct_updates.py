@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from zmqraft import ClosedError, CommandError, DiskFullError, LogEntry, OutcomeUnknownError, StateMachineBase, ZmqRaft
 from zmqraft._accel import EXTENSIONS
 from zmqraft.client.io.io_thread import IoThread

@@ -12,12 +12,12 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from support.clusters.local_cluster import SECRET, WITH_SECRET, RawClient, admitted, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
-from support.hostile import RawConnection, hostile_frame, hostile_messages
-from support.local_cluster import SECRET, WITH_SECRET, RawClient, admitted, cluster_settings, wait_for
+from support.network.hostile import RawConnection, hostile_frame, hostile_messages
 from support.process import resident_kib, running_peer
-from support.virtual_cluster import SECRET as VIRTUAL_SECRET
-from support.virtual_cluster import VirtualCluster
+from support.virtual.virtual_cluster import SECRET as VIRTUAL_SECRET
+from support.virtual.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import Settings

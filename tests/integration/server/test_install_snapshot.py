@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, steady, wait_for
+from support.clusters.local_cluster import SECRET, RawClient, admitted, cluster_settings, steady, wait_for
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.config.settings import Settings
 from zmqraft.errors import PeerFailedError

@@ -13,9 +13,7 @@ from random import Random
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
-from support.hostile import RawConnection
-from support.local_cluster import (
+from support.clusters.local_cluster import (
     SECRET,
     RawClient,
     SteadyCluster,
@@ -25,6 +23,8 @@ from support.local_cluster import (
     transfer_leadership,
     wait_for,
 )
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
+from support.network.hostile import RawConnection
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber

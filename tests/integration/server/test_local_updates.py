@@ -15,9 +15,9 @@ import pytest
 import zmqraft.asyncio
 from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
+from support.clusters.local_cluster import cluster_settings, wait_for
+from support.clusters.variants import begin
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import cluster_settings, wait_for
-from support.variants import begin
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftPeerClient

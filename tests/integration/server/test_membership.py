@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster, check_entries
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import SteadyCluster, admitted, cluster_settings, wait_for
-from support.process_cluster import SECRET, ProcessCluster, check_entries
-from support.writers import commit_all
+from support.zmq_raft.writers import commit_all
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
 from zmqraft.storage.state.raft_persistence import RaftPersistence

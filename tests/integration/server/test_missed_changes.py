@@ -8,8 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import (
+    SECRET,
+    RawClient,
+    SteadyCluster,
+    admitted,
+    cluster_settings,
+    key_of_peer,
+    wait_for,
+)
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, RawClient, SteadyCluster, admitted, cluster_settings, key_of_peer, wait_for
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient

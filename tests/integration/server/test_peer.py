@@ -19,8 +19,8 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import SECRET, WITH_SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import SECRET, WITH_SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
 from support.process import Process
 from zmqraft import KeyValue, Peer, ZmqRaft
 from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError

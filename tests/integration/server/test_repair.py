@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET, ProcessCluster
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.local_cluster import wait_for
-from support.logs import batch_of, compact_to, make_entry
-from support.process_cluster import SECRET, ProcessCluster
+from support.storage.logs import batch_of, compact_to, make_entry
 from zmqraft.api import SnapshotContext
 from zmqraft.protocol import LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import ProcessCluster
+from support.clusters.variants import VARIANTS, Cluster
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.local_cluster import wait_for
 from support.process import ZMQRAFT, program
-from support.process_cluster import ProcessCluster
-from support.variants import VARIANTS, Cluster
 from zmqraft import ClosedError, ConfigurationError, LogEntry, Settings, StateMachineBase, ZmqRaft
 from zmqraft.api import PeerHandle
 from zmqraft.server.offline.compact import compact_offline

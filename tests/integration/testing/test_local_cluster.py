@@ -15,8 +15,8 @@ from unittest import mock
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from support.process import run_python
 from zmqraft import LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftSubscriber
 from zmqraft.errors import ClosedError, CommandError, PeerFailedError, RequestTimeoutError

@@ -10,8 +10,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
 from zmqraft import Queue, Replicated, SchemaError, command, query
 from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, Table

@@ -5,7 +5,7 @@ from collections import Counter
 import zmq
 from common import is_closed
 
-from support.hostile import RawConnection
+from support.network.hostile import RawConnection
 from zmqraft.protocol.connections import source_of
 from zmqraft.server.transport import connection_limits as limits
 

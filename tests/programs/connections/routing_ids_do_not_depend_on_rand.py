@@ -4,7 +4,7 @@ import ctypes
 import pathlib
 import platform
 
-from support.local_cluster import cluster_settings
+from support.clusters.local_cluster import cluster_settings
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.server import build_peer

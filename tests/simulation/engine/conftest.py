@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, started, sync_in_background
+from support.virtual.virtual_cluster import Peer, VirtualCluster, started, sync_in_background
 
 _BOTH_SYNC_MODES = ("test_extension_messages", "test_updates")
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, url_of
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, url_of
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server import PeerAddress
@@ -519,7 +519,7 @@ class TestGrowth:
         """4 has the address of a dead member."""
         cluster, (*members, dead) = running()
         cluster.crash(dead.id)
-        monkeypatch.setattr("support.virtual_cluster.url_of", lambda id: url_of(dead.id if id == "4" else id))
+        monkeypatch.setattr("support.virtual.virtual_cluster.url_of", lambda id: url_of(dead.id if id == "4" else id))
         peer_list = "".join(peer.id for peer in members) + "45"
         for peer in (cluster.add("4", peer_list), cluster.add("5", peer_list)):
             peer.start()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.virtual_cluster import append, entry, settled, started, sync_in_background
+from support.virtual.virtual_cluster import append, entry, settled, started, sync_in_background
 from zmqraft.errors import InvariantError, StorageFailedError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog

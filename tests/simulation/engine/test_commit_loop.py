@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from simulator.peer import SimulatedPeer
-from support.exclusive import Appender
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, sync_in_background
+from support.apps.exclusive import Appender
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, sync_in_background
 from zmqraft import constants
 from zmqraft._accel import EXTENSIONS
 from zmqraft.protocol import Protocols, new_request_id

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, started
+from support.virtual.virtual_cluster import Peer, VirtualCluster, started
 
 
 def suspects_after_restart(cluster: VirtualCluster, peer: Peer) -> list[str]:

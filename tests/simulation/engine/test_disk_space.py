@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, settled, started
+from support.virtual.virtual_cluster import Peer, VirtualCluster, settled, started
 from zmqraft.protocol import Protocols
 
 

@@ -9,7 +9,7 @@ from statistics import median
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, started
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, started
 from zmqraft.constants import REQUEST_VOTE
 from zmqraft.core.messages import AppendReply, SendAppend
 from zmqraft.errors import InvariantError

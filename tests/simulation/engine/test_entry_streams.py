@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.virtual_cluster import SECRET, WALL_START, settings_of, started
+from support.virtual.virtual_cluster import SECRET, WALL_START, settings_of, started
 from zmqraft.constants import REQUEST_ENTRIES
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id

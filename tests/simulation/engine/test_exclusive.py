@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from support.exclusive import Appender
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
+from support.apps.exclusive import Appender
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
 from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_CALL, OBJECT_QUERY, UNSUPPORTED, UPDATES
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol import Protocols, new_request_id

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import SteadyCluster, cluster_settings, wait_for
-from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
-from support.writers import commit_all
+from support.clusters.local_cluster import SteadyCluster, cluster_settings, wait_for
+from support.virtual.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
+from support.zmq_raft.writers import commit_all
 from zmqraft.constants import COMMIT_NOTICE
 from zmqraft.protocol import Protocols, decode_uint
 

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
+from support.virtual.virtual_cluster import SECRET, Follower, VirtualCluster, append, entry, settled, started
 from zmqraft.constants import CAPABILITIES, PING, REQUEST_VOTE
 from zmqraft.protocol import EntryType, LogEntry, Protocols, encode_json
 from zmqraft.server.engine.peers.identities import routing_id

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, url_of
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, url_of
 from zmqraft import constants
 from zmqraft.constants import ENTRIES_PROBE
 from zmqraft.core.configuration import ClusterConfiguration
@@ -305,7 +305,7 @@ def test_outdated_configuration_stays_unconfirmed() -> None:
 
 def test_own_snapshot_keeps_a_change_that_a_zmq_raft_snapshot_has_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """The snapshot from zmq-raft has no configuration, and the change is no longer in the log."""
-    monkeypatch.setattr("support.virtual_cluster._Machine.snapshot", lambda _: b"state")
+    monkeypatch.setattr("support.virtual.virtual_cluster._Machine.snapshot", lambda _: b"state")
     cluster = VirtualCluster(3)
     behind = cluster.add("4", "123")
     cluster.zmq_raft_ids = {"1", "2", "3", "4"}

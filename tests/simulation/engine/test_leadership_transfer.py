@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, started
 from zmqraft.constants import REQUEST_CONFIG, TRANSFER_NOTICE
 from zmqraft.protocol import Protocols, new_request_id
 

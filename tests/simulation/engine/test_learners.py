@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import Peer, VirtualCluster, settled, url_of
+from support.virtual.virtual_cluster import Peer, VirtualCluster, settled, url_of
 from zmqraft.constants import APPEND_ENTRIES, ENTRIES_NOT_LEADER
 from zmqraft.protocol import EntryType, LogEntry, Protocols, decode_uint, encode_json, new_request_id
 from zmqraft.server.engine.peers.admission import Admission

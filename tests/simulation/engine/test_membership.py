@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from support.invariants import Invariants
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
+from support.virtual.invariants import Invariants
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
 from zmqraft.config.settings import PeerAddress
 from zmqraft.constants import ABSENT, CONFIG_BAD, CONFIG_IN_PROGRESS, EXTENDED_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft

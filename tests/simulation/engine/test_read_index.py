@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, settled, started
+from support.virtual.virtual_cluster import SECRET, Peer, settled, started
 from zmqraft.constants import QUERY, READ_INDEX
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.protocol.results import encode_redirect

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from support.virtual_cluster import VirtualCluster
+from support.virtual.virtual_cluster import VirtualCluster
 
 ROUND_TRIP_S = 0.1
 

@@ -10,7 +10,7 @@ import pytest
 
 from simulator.machine import KeyValueMachine, encode_command
 from simulator.peer import SimulatedPeer
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_of
 from zmqraft import constants
 from zmqraft._accel import EXTENSIONS
 from zmqraft.config.settings import PeerAddress

@@ -8,7 +8,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.virtual_cluster import SECRET, WALL_START, Follower, VirtualCluster, append, entry, settled, started
+from support.virtual.virtual_cluster import (
+    SECRET,
+    WALL_START,
+    Follower,
+    VirtualCluster,
+    append,
+    entry,
+    settled,
+    started,
+)
 from zmqraft.constants import CAPABILITIES, PACKED_APPEND, PACKED_APPEND_SIZE_MAX
 from zmqraft.errors import InvariantError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, encode_uint, new_request_id

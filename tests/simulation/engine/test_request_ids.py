@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, started
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, started
 from zmqraft.backup.download import _request_head
 from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
 from zmqraft.errors import RemoteProtocolError

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from support.exclusive import Appender
-from support.logs import compact_to
-from support.session_driver import Driver
-from support.virtual_cluster import SECRET, WALL_START, Peer, VirtualCluster, settled
+from support.apps.exclusive import Appender
+from support.storage.logs import compact_to
+from support.virtual.session_driver import Driver
+from support.virtual.virtual_cluster import SECRET, WALL_START, Peer, VirtualCluster, settled
 from zmqraft.client.session.entries_request import Snapshots, item_size
 from zmqraft.client.session.subscription import Subscription
 from zmqraft.constants import FIND_TIME, REQUEST_BROADCAST_URL, REQUEST_CONFIG, REQUEST_ENTRIES

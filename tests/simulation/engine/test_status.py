@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.virtual_cluster import VirtualCluster
+from support.virtual.virtual_cluster import VirtualCluster
 from zmqraft.server.engine.status import SECONDS, Histogram, planned
 
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.virtual_cluster import WALL_START, settings_of
+from support.virtual.virtual_cluster import WALL_START, settings_of
 from zmqraft.constants import ENTRIES_PROBE, ENTRIES_SNAPSHOT
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.protocol.entries_flow import EntriesFlow, Position

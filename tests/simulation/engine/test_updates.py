@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, started
+from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, started
 from zmqraft.constants import ABSENT, RESEND, UPDATES, UPDATES_MAX
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import TICKET, pack_updates

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.backups import scripted_leader
-from support.session_driver import entry_frames
+from support.storage.backups import scripted_leader
+from support.virtual.session_driver import entry_frames
 from zmqraft.backup import download as module
 from zmqraft.backup.download import Head, download
 from zmqraft.backup.file import Backup

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, entry_frames, ready
+from support.virtual.session_driver import GRACE_S, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, entry_frames, ready
 from zmqraft.client.session.entries_request import ClusterEntriesRequest, EntriesRequest
 from zmqraft.constants import READ_INDEX, REQUEST_ENTRIES
 from zmqraft.errors import NotLeaderError, OutOfOrderError, RequestTimeoutError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.session_driver import PEERS, TIMEOUT_S, URLS, Driver
+from support.virtual.session_driver import PEERS, TIMEOUT_S, URLS, Driver
 from zmqraft._logging import LOG_QUEUE
 from zmqraft.client.session.leader_search import LeaderSearch
 from zmqraft.protocol import Protocols

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 import time_machine
 
-from support.session_driver import PEERS, SECRET, Driver, Sent, Sink
+from support.virtual.session_driver import PEERS, SECRET, Driver, Sent, Sink
 from zmqraft.client.session.requests import Request, update_request
 from zmqraft.constants import RESEND, UPDATES
 from zmqraft.errors import NotSupportedError

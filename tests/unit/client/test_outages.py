@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.session_driver import Driver, ready
+from support.virtual.session_driver import Driver, ready
 from zmqraft._logging import LOG_QUEUE
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from support.session_driver import GRACE_S, PEERS, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
+from support.virtual.session_driver import GRACE_S, PEERS, SECRET, TIMEOUT_S, URLS, Driver, Sent, Sink, ready
 from zmqraft.client.session.calls import ApplyRequest, QueryRequest, apply_request
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,

@@ -14,7 +14,7 @@ from simulator.cluster import SECRET, SimulatedCluster
 from simulator.invariants import Fingerprint, fingerprints
 from simulator.machine import encode_command
 from simulator.peer import SimulatedPeer
-from support.session_driver import GRACE_S, TIMEOUT_S, Sink
+from support.virtual.session_driver import GRACE_S, TIMEOUT_S, Sink
 from zmqraft.client.session.entries_request import EntriesRequest, item_size
 from zmqraft.client.session.requests import BatchUpdateRequest, UpdateRequest
 from zmqraft.client.session.session import ClientSession

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from support.session_driver import GRACE_S, SECRET, URLS, Driver, Sent, entry_frames
+from support.virtual.session_driver import GRACE_S, SECRET, URLS, Driver, Sent, entry_frames
 from zmqraft.client.session.entries_request import Snapshots, item_size
 from zmqraft.client.session.splicer import Splicer
 from zmqraft.client.session.subscription import Broadcast, PeerBroadcast, Subscription

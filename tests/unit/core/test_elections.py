@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.bare_raft import (
+from support.virtual.bare_raft import (
     exchange,
     make_candidate,
     make_follower,

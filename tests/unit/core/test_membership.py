@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from support.bare_raft import (
+from support.virtual.bare_raft import (
     Terms,
     append,
     make_follower,

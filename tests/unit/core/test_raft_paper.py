@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.bare_raft import (
+from support.virtual.bare_raft import (
     Terms,
     append,
     elect,

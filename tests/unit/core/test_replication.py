@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from support.bare_raft import (
+from support.virtual.bare_raft import (
     Terms,
     append,
     exchange,

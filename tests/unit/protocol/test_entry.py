@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from support.golden import load
+from support.zmq_raft.golden import load
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry

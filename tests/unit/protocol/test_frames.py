@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from support.golden import load
+from support.zmq_raft.golden import load
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 
 SCALARS = load("frames.json")["scalars"]

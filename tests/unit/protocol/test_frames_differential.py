@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from support.builds import COMPILED, PURE, build_module, module_over
-from support.golden import golden_values, load, protocol_name
 from support.outcomes import outcome
+from support.zmq_raft.golden import golden_values, load, protocol_name
 from zmqraft.constants import ABSENT
 from zmqraft.errors import LocalProtocolError
 

@@ -6,8 +6,8 @@ import tracemalloc
 import pytest
 import zmq
 
+from support.clusters.local_cluster import wait_for
 from support.command import free_url
-from support.local_cluster import wait_for
 from zmqraft.protocol.endpoints import PLAIN
 from zmqraft.protocol.outgoing import Failure, OutgoingConnection
 

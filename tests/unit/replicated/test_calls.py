@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from support.embedded import HOOKS, SECRET, Item, Shop
-from support.inline_cluster import InlinePeer
+from support.clusters.embedded import HOOKS, SECRET, Item, Shop
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import Client, IdempotencyKeyError, KeyValue, Observer, Peer, Replicated, SchemaError, command, query
 
 URLS = {"a": "127.0.0.1:8047"}

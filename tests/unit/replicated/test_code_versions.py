@@ -24,7 +24,7 @@ import attrs
 import pydantic
 import pytest
 
-from support.executors import NO_DATA, START_US
+from support.virtual.executors import NO_DATA, START_US
 from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
 from zmqraft.replicated import ObjectLimits, compatibility
 from zmqraft.replicated.caller.calls import Callee, hash_key

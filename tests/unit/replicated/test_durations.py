@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 import zmqraft
-from support.embedded import HOOKS, Shop
-from support.inline_cluster import InlinePeer
+from support.clusters.embedded import HOOKS, Shop
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import JobQueue, KeyValue, Replicated
 from zmqraft import asyncio as aio
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from support.inline_cluster import InlinePeer
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import CommandError, Replicated, Table, command, query
 
 

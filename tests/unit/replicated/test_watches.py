@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgpack
 import pytest
 
-from support.logs import batch_of, make_entry
+from support.storage.logs import batch_of, make_entry
 from zmqraft import Change, CommandError, DecodeError, HistoryLostError, KeyValue, Watch
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.logs import open_log
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import open_log
 from zmqraft.storage import FileLog
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from support.builds import COMPILED, PURE, build_module
-from support.logs import make_entry, random_entry
 from support.outcomes import outcome
+from support.storage.logs import make_entry, random_entry
 
 
 @pytest.fixture(params=[True, False], ids=["hardware", "tables"])

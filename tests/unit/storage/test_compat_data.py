@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support.logs import batch_of, make_entry, read_all
-from support.zmq_raft_files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries, without_segment
+from support.storage.logs import batch_of, make_entry, read_all
+from support.zmq_raft.files import COMPAT, DIRECTORIES, EXPECTED, recorded_entries, without_segment
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile

@@ -1,7 +1,7 @@
 """Recover from every possible crash state: no acknowledged write is lost, and the log accepts appends.
 
-`support.crashes` enumerates the states. If there are too many, ``--seed`` selects a sample. ``ZMQRAFT_CRASH_STATES``
-sets its approximate size (default: 1,000), and ``-s`` prints the actual counts::
+`support.storage.crashes` enumerates the states. If there are too many, ``--seed`` selects a sample.
+``ZMQRAFT_CRASH_STATES`` sets its approximate size (default: 1,000), and ``-s`` prints the actual counts::
 
     ZMQRAFT_CRASH_STATES=200000 pytest tests/unit/storage/test_crash_enumeration.py -s
 """
@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from simulator.disk import PowerCut, SimulatedDisk
-from support.crash_scenarios import (
+from support.storage.crash_scenarios import (
     PEERS,
     change_scenario,
     finish_scenario,
@@ -27,8 +27,8 @@ from support.crash_scenarios import (
     repair_scenario,
     snapshot_data,
 )
-from support.crashes import Crashes, Scenario
-from support.logs import LogOracle, expire_request_ids, read_all
+from support.storage.crashes import Crashes, Scenario
+from support.storage.logs import LogOracle, expire_request_ids, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
+from support.storage.file_systems import ProbeFileSystem
 from zmqraft.api import PersistenceBase
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError, StorageFailedError

@@ -11,9 +11,9 @@ import pytest
 
 import zmqraft.storage
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.local_cluster import wait_for
+from support.clusters.local_cluster import wait_for
 from support.process import PYTHON, Process, run_python
+from support.storage.file_systems import ProbeFileSystem
 from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, FileLog, OsFileSystem, is_disk_full, lock_directory
 from zmqraft.storage.fs.overlay import OverlayFileSystem

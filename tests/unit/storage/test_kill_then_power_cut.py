@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from simulator.disk import PowerCut, SimulatedDisk
-from support.crash_scenarios import PEERS, install
-from support.logs import compact_to, expire_request_ids, fill, read_all
+from support.storage.crash_scenarios import PEERS, install
+from support.storage.logs import compact_to, expire_request_ids, fill, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import ConfigurationError
 from zmqraft.storage import FileLog, SnapshotFile, StatePersistence, lock_directory

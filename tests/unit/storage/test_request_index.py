@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from support.builds import COMPILED, PURE, build_module
-from support.logs import request_id_at
 from support.outcomes import outcome
+from support.storage.logs import request_id_at
 from zmqraft.protocol import EntryType, LogEntry
 
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
-from support.applications import KeyValueCluster
+from support.clusters.applications import KeyValueCluster
+from support.clusters.embedded import EmbeddedCluster
+from support.clusters.local_cluster import wait_for
+from support.clusters.process_cluster import SECRET
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster
-from support.local_cluster import wait_for
 from support.process import PYTHON, Process, program
-from support.process_cluster import SECRET
 from zmqraft import Client, ClosedError, JobQueue, Peer, Queue, Replicated, command
 from zmqraft.replicated.recipes import job_queue
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer

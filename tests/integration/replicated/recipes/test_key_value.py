@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.clusters.embedded import EmbeddedCluster, Item, Shop
+from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import EmbeddedCluster, Item, Shop
-from support.local_cluster import wait_for
 from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch, command
 
 KINDS = ("peer", "observer", "client")

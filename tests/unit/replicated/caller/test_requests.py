@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from support.session_driver import SECRET, URLS, Driver, Sent
+from support.virtual.session_driver import SECRET, URLS, Driver, Sent
 from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
 from zmqraft.protocol import Protocols

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.executors import START_US, WRITER, Leader
+from support.virtual.executors import START_US, WRITER, Leader
 from zmqraft import KeyValue, Replicated, command, query
 from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError, QuotaExceededError
 from zmqraft.protocol.keys import Caller, KeyRole

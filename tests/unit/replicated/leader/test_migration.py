@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
-from support.executors import NO_DATA, WRITER, Leader, view_of
+from support.virtual.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
 from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
 from zmqraft.replicated import (

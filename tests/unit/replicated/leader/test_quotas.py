@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from support.executors import Leader, reloaded
-from support.inline_cluster import InlinePeer
-from support.tickets import EXAMPLE
+from support.docs.tickets import EXAMPLE
+from support.virtual.executors import Leader, reloaded
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import ConfigurationError, KeyValue, ObjectLimits, QuotaExceededError, Replicated, command
 from zmqraft.replicated.leader import sessions
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from support.executors import WRITER, Leader, reloaded
+from support.virtual.executors import WRITER, Leader, reloaded
 from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, Replicated, SchemaError, command
 from zmqraft.replicated import Queue, Table, Timer
 from zmqraft.replicated.leader.executor import Proposal

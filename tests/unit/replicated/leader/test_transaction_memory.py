@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.executors import Leader
+from support.virtual.executors import Leader
 from zmqraft import Replicated, command, query
 from zmqraft.cli.check import _findings
 from zmqraft.errors import CommandError

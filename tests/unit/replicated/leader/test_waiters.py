@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from support import executors
+from support.virtual import executors
 from zmqraft import Queue, Replicated, command
 from zmqraft.replicated.leader.executor import PendingRequest
 from zmqraft.replicated.leader.waiters import WAKEUP_TIMEOUT, Waiters

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.local_cluster import wait_for
+from support.clusters.local_cluster import wait_for
 from support.process import run_program
 from zmqraft.replicated.leader.worker import Aborted, Steps, ThreadWorker, TimedCall
 

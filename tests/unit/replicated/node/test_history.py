@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.logs import batch_of, make_entry
+from support.storage.logs import batch_of, make_entry
 from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.messages import Position
 from zmqraft.replicated.node.history import History

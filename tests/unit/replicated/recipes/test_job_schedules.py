@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from support.inline_cluster import InlineMember, InlinePeer
+from support.virtual.inline_cluster import InlineMember, InlinePeer
 from zmqraft import Job, JobQueue
 from zmqraft.replicated.leader import clock
 from zmqraft.replicated.leader.inline import InlineLeader

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from support.inline_cluster import InlinePeer
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import JobQueue, KeyValue
 from zmqraft.client.io.waiting import run
 from zmqraft.replicated.caller.call_queue import COMMAND

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from support.executors import START_US, Leader, reloaded
+from support.virtual.executors import START_US, Leader, reloaded
 from zmqraft import CommandError, JobQueue, KeyValue, Replicated, command
 from zmqraft.replicated.messages import RESET_TIME, RETURNED
 from zmqraft.replicated.store import timers

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from support.executors import Leader
-from support.inline_cluster import InlinePeer
+from support.virtual.executors import Leader
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import DecodeError, KeyValue, LeaseLostError, Replicated, command
 from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.test import override_settings
 
-from support.django_settings import configure_django
-from support.executors import Leader
-from support.inline_cluster import InlinePeer
+from support.apps.django_settings import configure_django
+from support.virtual.executors import Leader
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import DiskFullError, JobQueue, KeyValue, QuotaExceededError, Replicated, Table, command
 from zmqraft.contrib.connection import Connection
 from zmqraft.contrib.django import RaftCache, SessionStore

@@ -33,9 +33,21 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic_core import PydanticCustomError
 
-from support import values
+from support.apps import values
+from support.apps.values import (
+    Box,
+    Color,
+    Crate,
+    Model,
+    OpenModel,
+    Pair,
+    Point,
+    Slotted,
+    codec_module,
+    describe,
+    examples,
+)
 from support.builds import BUILDS
-from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slotted, codec_module, describe, examples
 from zmqraft import errors
 from zmqraft.cli.output import portable
 from zmqraft.errors import CommandError, DecodeError

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from support.executors import NO_DATA, contents, reloaded
+from support.virtual.executors import NO_DATA, contents, reloaded
 from zmqraft.errors import CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.replicated.messages import Position

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from support.executors import Leader, contents, reloaded, view_of
+from support.virtual.executors import Leader, contents, reloaded, view_of
 from zmqraft import Replicated, command
 from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import tree

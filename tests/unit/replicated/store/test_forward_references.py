@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from support.inline_cluster import InlinePeer
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft.replicated.node.owner import code_digest
 from zmqraft.replicated.store.codec.discovery import field_types, find_classes
 
@@ -17,7 +17,7 @@ IMPORTS = """
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 import attrs
-from support import values
+from support.apps import values
 from zmqraft import Replicated, command, query
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from support.executors import START_US, Leader, reloaded
+from support.virtual.executors import START_US, Leader, reloaded
 from zmqraft import KeyValue
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.replicated.store import gaps

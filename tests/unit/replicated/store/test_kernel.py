@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from support.apps.values import codec_module
 from support.builds import BUILDS, build_module
-from support.values import codec_module
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED

@@ -24,10 +24,10 @@ from django.http import JsonResponse
 from django.template import Context, Engine
 from fastapi.encoders import jsonable_encoder
 
-from support import values
-from support.django_settings import configure_django
-from support.executors import Leader
-from support.values import Box, Crate, Model, Pair, Point, Slotted, describe, examples
+from support.apps import values
+from support.apps.django_settings import configure_django
+from support.apps.values import Box, Crate, Model, Pair, Point, Slotted, describe, examples
+from support.virtual.executors import Leader
 from zmqraft import Queue, Replicated, Table
 
 configure_django()

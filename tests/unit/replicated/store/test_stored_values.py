@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from support.embedded import HOOKS, Shop
-from support.inline_cluster import InlinePeer
+from support.clusters.embedded import HOOKS, Shop
+from support.virtual.inline_cluster import InlinePeer
 from zmqraft import KeyValue, Replicated, command
 
 

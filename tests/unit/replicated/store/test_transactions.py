@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from support.executors import NO_DATA, Leader, view_of
+from support.virtual.executors import NO_DATA, Leader, view_of
 from zmqraft import Replicated, command, query
 from zmqraft.errors import CommandError, DecodeError
 from zmqraft.replicated import Queue, Table

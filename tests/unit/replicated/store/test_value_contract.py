@@ -13,7 +13,7 @@ import attrs
 import pydantic
 import pytest
 
-from support.executors import Leader, view_of
+from support.virtual.executors import Leader, view_of
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
 from zmqraft.replicated.caller.calls import Callee
 from zmqraft.replicated.messages import decode_result

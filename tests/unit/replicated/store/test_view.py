@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.executors import Leader
+from support.virtual.executors import Leader
 from zmqraft import Replicated
 
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from support.bare_raft import Terms
-from support.local_cluster import key_of_peer
+from support.clusters.local_cluster import key_of_peer
+from support.virtual.bare_raft import Terms
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings, with_facts
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.log_terms import LogTerms

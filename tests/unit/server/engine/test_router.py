@@ -12,9 +12,9 @@ import pytest
 import zmq
 
 from support.builds import COMPILED, PURE, build_module
-from support.hostile import hostile_messages
+from support.network.hostile import hostile_messages
 from support.outcomes import outcome
-from support.virtual_cluster import SECRET, VirtualCluster
+from support.virtual.virtual_cluster import SECRET, VirtualCluster
 from zmqraft.constants import UPDATES
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_entry, new_request_id
 from zmqraft.protocol.packing import pack_updates

@@ -15,9 +15,9 @@ from random import Random
 import pytest
 
 from simulator.disk import PowerCut, SimulatedDisk
-from support.crashes import Crashes, Scenario
-from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, make_entry, read_all
+from support.storage.crashes import Crashes, Scenario
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import batch_of, make_entry, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.core.configuration import ClusterConfiguration

@@ -13,10 +13,10 @@ from random import Random
 import msgpack
 import pytest
 
+from support.clusters.local_cluster import RawClient, cluster_settings
 from support.command import WAIT_TIMEOUT_S, free_ports
-from support.local_cluster import RawClient, cluster_settings
-from support.logs import entries
-from support.zmq_raft_files import file, make_log, patch
+from support.storage.logs import entries
+from support.zmq_raft.files import file, make_log, patch
 from zmqraft.api import SnapshotContext
 from zmqraft.cli.keys import create_key
 from zmqraft.config.settings import stored_facts

@@ -12,8 +12,8 @@ from random import Random
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.logs import entries, make_entry, random_entry, read_all
-from support.zmq_raft_files import (
+from support.storage.logs import entries, make_entry, random_entry, read_all
+from support.zmq_raft.files import (
     TABLE,
     append_as_zmq_raft,
     assert_corrupt,

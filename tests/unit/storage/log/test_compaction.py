@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, compact_to, expire_request_ids, fill, make_entry, open_log, ranges, read_all
-from support.zmq_raft_files import without_segment
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import batch_of, compact_to, expire_request_ids, fill, make_entry, open_log, ranges, read_all
+from support.zmq_raft.files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
 from zmqraft.storage import FileLog, MemoryLog, SnapshotFile, SnapshotWriter

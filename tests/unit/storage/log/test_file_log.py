@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.local_cluster import wait_for
-from support.logs import batch_of, entries, make_entry, open_log, ranges, read_all
+from support.clusters.local_cluster import wait_for
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import batch_of, entries, make_entry, open_log, ranges, read_all
 from zmqraft.errors import ConfigurationError, StorageError, StorageFailedError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import FileLog, SnapshotFile

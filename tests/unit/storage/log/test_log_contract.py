@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.logs import batch_of, make_entry, read_all
+from support.storage.logs import batch_of, make_entry, read_all
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.errors import StorageError, StorageFailedError
 from zmqraft.storage import (

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, entries, make_entry, read_all
-from support.zmq_raft_files import (
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import batch_of, entries, make_entry, read_all
+from support.zmq_raft.files import (
     TABLE,
     assert_corrupt,
     assert_opens,

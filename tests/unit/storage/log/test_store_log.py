@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from support.logs import batch_of, compact_to, expire_request_ids, make_entry, read_all
+from support.apps.sqlite_stores import SqliteLog, SqliteLogWithSnapshots, SqliteSnapshots
 from support.process import PYTHON, run_process
-from support.sqlite_stores import SqliteLog, SqliteLogWithSnapshots, SqliteSnapshots
+from support.storage.logs import batch_of, compact_to, expire_request_ids, make_entry, read_all
 from zmqraft.api import LogBase, LogStore, SnapshotContext, SnapshotStore
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, StorageFailedError
 from zmqraft.protocol import LogEntry

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.logs import batch_of, make_entry, random_entry
+from support.storage.logs import batch_of, make_entry, random_entry
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, OsFileSystem
 from zmqraft.storage.log.tail_cache import TailCache

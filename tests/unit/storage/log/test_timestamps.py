@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.logs import batch_of, compact_to
+from support.storage.logs import batch_of, compact_to
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.constants import TIMESTAMP_MAX
 from zmqraft.errors import CorruptionError, RemoteProtocolError

@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.crash_scenarios import SETTINGS, open_log, open_state
-from support.logs import batch_of, compact_to, read_all, request_id_at
+from support.storage.crash_scenarios import SETTINGS, open_log, open_state
+from support.storage.logs import batch_of, compact_to, read_all, request_id_at
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.protocol import EntryType, LogEntry

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.crash_scenarios import open_log, open_repaired
-from support.logs import compact_to, make_entry, random_entry, read_all
+from support.storage.crash_scenarios import open_log, open_repaired
+from support.storage.logs import compact_to, make_entry, random_entry, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.errors import CorruptionError

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.crash_scenarios import open_repaired
-from support.logs import batch_of, make_entry, random_entry, read_all
-from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
+from support.storage.crash_scenarios import open_repaired
+from support.storage.logs import batch_of, make_entry, random_entry, read_all
+from support.zmq_raft.files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.logs import batch_of, fill, make_entry, open_log, read_all, request_id_at
+from support.storage.file_systems import ProbeFileSystem
+from support.storage.logs import batch_of, fill, make_entry, open_log, read_all, request_id_at
 from zmqraft.api import SnapshotBase, SnapshotContext
 from zmqraft.errors import RESYNC_REMEDY, RemoteProtocolError, StorageError, StorageFailedError
 from zmqraft.storage import FileLog, SnapshotFile, SnapshotWriter

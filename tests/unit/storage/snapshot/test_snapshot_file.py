@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.file_systems import ProbeFileSystem
-from support.zmq_raft_files import without_segment
+from support.storage.file_systems import ProbeFileSystem
+from support.zmq_raft.files import without_segment
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import CorruptionError, StorageError, StorageFailedError

@@ -1,0 +1,1 @@
+"""Applications, state machines and value classes that the tests run or check."""

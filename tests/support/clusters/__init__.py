@@ -1,0 +1,1 @@
+"""Clusters of real peers, in this process or in child processes, and clients for them."""

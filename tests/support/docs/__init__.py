@@ -1,0 +1,1 @@
+"""Reads the documentation, and drives its examples."""

@@ -1,0 +1,1 @@
+"""Known bugs that the tests must catch (tests/faults.md, "Mutants")."""

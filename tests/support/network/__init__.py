@@ -1,0 +1,1 @@
+"""Proxies, namespaces and scripted or hostile endpoints."""

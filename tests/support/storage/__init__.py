@@ -1,0 +1,1 @@
+"""Logs, backups, faulty file systems and crashes."""

@@ -1,0 +1,1 @@
+"""Peers, executors and sessions in virtual time, without threads or sockets."""
