@@ -46,7 +46,7 @@ tests=(
   tests/unit/server/engine/test_queues.py
   tests/fuzz/test_commit_loop.py tests/simulation/engine/test_commit_loop.py
   # The commit loop on real sockets: as a leader and a follower, with keys, with full links, and with objects.
-  tests/integration/server/test_{commit_loop,auth,backpressure,conversations}.py
+  tests/fuzz/test_commit_loop_sockets.py tests/integration/server/test_{commit_loop,auth,backpressure,conversations}.py
   tests/integration/replicated/recipes/test_key_value.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1

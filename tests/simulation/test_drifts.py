@@ -10,7 +10,6 @@ from simulator.comparison import DIFFERENCE, compare_seed
 from simulator.drifts import DRIFTS, Drift
 from simulator.run import Workload
 from support.builds import BUILDS, COMPILED
-from support.mutants.patches import changed
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")]
 
@@ -26,7 +25,7 @@ def is_equal_without_drift(seed: int, workload: Workload) -> bool:
 @pytest.mark.parametrize("drift", DRIFTS, ids=str)
 def test_drift_is_noticed(drift: Drift) -> None:
     for seed in range(1, _SEED_COUNT + 1):
-        with changed(drift.owner, drift.name, drift.old, drift.new)():
+        with drift.patch():
             result = compare_seed(seed, workload=drift.workload)
         if result.violation == DIFFERENCE:
             assert is_equal_without_drift(seed, drift.workload)

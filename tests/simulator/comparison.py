@@ -6,7 +6,6 @@ the two runs must have the same disk writes, and the same state after each itera
 
 from __future__ import annotations
 
-import itertools
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -55,20 +54,21 @@ def compare_seed(seed: int, *, workload: Workload) -> RunResult:
     result, with_loop = _record(seed, workload)
     # The loop still exists, so its inbox takes direct updates in both runs.
     with mock.patch.object(Engine, "is_steady", False):
-        _, without_loop = _record(seed, workload)
-    for position, (in_loop, in_engine) in enumerate(itertools.zip_longest(with_loop, without_loop)):
+        engine_result, without_loop = _record(seed, workload)
+    # One run may be longer: each ends once no work is pending, and only the engine resets some of those counters.
+    for position, (in_loop, in_engine) in enumerate(zip(with_loop, without_loop, strict=False)):
         if in_loop != in_engine:
             events = [str(record) for record in with_loop[:position] if isinstance(record, _Event)]
             lines = ["the commit loop differs from the engine after these events:", *events[-_CONTEXT_COUNT:]]
             lines += ["with the loop:", _describe(in_loop, in_engine), "without it:", _describe(in_engine, in_loop)]
             return replace(result, violation=DIFFERENCE, message="\n".join(lines))
+    if result.violation is None and engine_result.violation is not None:
+        return replace(result, violation=DIFFERENCE, message=f"only without the commit loop: {engine_result.message}")
     return result
 
 
-def _describe(record: _Record | None, other: _Record | None) -> str:
+def _describe(record: _Record, other: _Record) -> str:
     """Describe a record, without the values that the other record has, too."""
-    if record is None:
-        return "the end of the run"
     if isinstance(record, _State) and isinstance(other, _State):
         record = record._replace(values=dict(sorted(record.values.items() - other.values.items())))
     return str(record)

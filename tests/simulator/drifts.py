@@ -5,9 +5,11 @@ Most drifts are harmless by themselves, so only a comparison with the loop can n
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from simulator.run import OBJECTS, STEADY, Workload
+from support.mutants.patches import changed
 from zmqraft.core import quorum
 from zmqraft.core.progress import Progress
 from zmqraft.core.raft import Raft
@@ -15,15 +17,14 @@ from zmqraft.server.engine.clients.id_window import IdWindow
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.log_writer import LogWriter
+from zmqraft.server.engine.peers import inbound
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.outbound import OutboundRpcs
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 from zmqraft.server.host.host import Host
+from zmqraft.server.transport import auth
 from zmqraft.storage.log.file_log import FileLog
 from zmqraft.storage.log.index_file import IndexFile
-
-#: Runs with the seed's own small thresholds.
-_SHRUNK = Workload(thresholds=None)
 
 
 class Drift(NamedTuple):
@@ -36,22 +37,27 @@ class Drift(NamedTuple):
     #: The kind of run that notices the drift soonest.
     workload: Workload = STEADY
 
+    def patch(self) -> AbstractContextManager[object]:
+        return changed(self.owner, self.name, self.old, self.new)()
+
     def __str__(self) -> str:
         return f"{self.owner.__name__.rpartition('.')[2]}.{self.name}"
 
 
+#: The simulator has no keys, so fuzz/test_commit_loop_sockets.py checks this one.
+ROLE_DRIFT = Drift(auth, "role_for", "constants.UPDATES, ", "")
 DRIFTS = (
     Drift(Host, "begin", "self.send_committed_replies()", "pass"),
     Drift(Host, "_receive_direct_update", ".offer(frames)", ".offer(frames[:1])"),
     Drift(Host, "finish", "self.send_committed_replies()", "pass", OBJECTS),
     Drift(Host, "_tick", "progress != self.maintained_progress", "True"),
-    Drift(Host, "_apply_committed", "size < _APPLY_QUEUE_SIZE_MAX", "size < _APPLY_QUEUE_SIZE_MAX // 2", _SHRUNK),
+    Drift(Host, "_apply_committed", "size < _APPLY_QUEUE_SIZE_MAX", "size < _APPLY_QUEUE_SIZE_MAX // 2"),
     Drift(Engine, "next_deadline", "min(peer.deadline, peer.snapshot_at)", "peer.snapshot_at"),
     Drift(Engine, "_dispatch", "> constants.ECHOED_ID_SIZE_MAX:", ">= constants.ECHOED_ID_SIZE_MAX:"),
     Drift(Engine, "accept_proposals", "member_id.decode(), index)", "member_id.decode(), index + 1)", OBJECTS),
     Drift(Engine, "queue_call", "header, body, now)", "header, body, now - 100)", OBJECTS),
     Drift(Engine, "_receive_await_notice", "last_index + 1", "last_index"),
-    Drift(Engine, "stamp_local_reads", "self.raft.commit_index", "self.raft.log.last_index", OBJECTS),
+    Drift(Engine, "stamp_local_reads", "self.raft.commit_index", "self.raft.log.last_index"),
     Drift(Engine, "queue_read", "raft.commit_index", "raft.log.last_index"),
     Drift(Engine, "begin_iteration", "entries_only=True", "entries_only=False"),
     Drift(Engine, "_propose", "self.outbound.can_send(now)", "True"),
@@ -67,6 +73,7 @@ DRIFTS = (
     Drift(ClientRequests, "serve_reads", "callback(raft.commit_index if", "callback(raft.commit_index if True or"),
     Drift(ClientRequests, "next_deadline", "last > self.last_applied", "last >= self.last_applied"),
     Drift(IdWindow, "bounds", "latest + margin", "latest + margin / 2"),
+    Drift(inbound, "unpack_append", "frames[1:7]", "[*frames[1:6], frames[4]]"),
     Drift(InboundRpcs, "_append_entries", "commit_index, entries,", "min(commit_index, prev_index - 1), entries,"),
     Drift(OutboundRpcs, "can_send", "peer.has_capacity or", "not peer.outstanding or"),
     Drift(OutboundRpcs, "_receive_reply", "now, count=count)", "now + 0.001, count=count)"),
@@ -109,7 +116,7 @@ DRIFTS = (
     Drift(LogWriter, "write_proposals", "+= self.proposals.size", "= self.proposals.size"),
     Drift(LogWriter, "sync", "self.unsynced_size = 0", "pass"),
     Drift(LogWriter, "syncs_in_background", "limits.background_size_min", "limits.background_size_min / 2"),
-    Drift(LogWriter, "lags_quorum", "commit_index >= self", "synced_index >= self"),
+    Drift(LogWriter, "lags_quorum", "commit_index >= self", "commit_index > self"),
     Drift(IndexFile, "write", "data_size, mark)", "data_size, 0)"),
     Drift(FileLog, "_write", "if not self._dirty:", "if not self._dirty and self._batch_count % 2:"),
     Drift(FileLog, "_mark", "return MARK_SYNCING", "return MARK_NONE"),

@@ -12,6 +12,7 @@ from random import Random
 from simulator.cluster import SECRET, SimulatedCluster
 from simulator.machine import KeyValueMachine, encode_command
 from simulator.peer import SimulatedPeer
+from simulator.thresholds import shrunk
 from zmqraft import constants
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.results import pack_queries
@@ -25,6 +26,8 @@ _PHASE_COUNT = 6
 _REQUEST_COUNT = 30
 #: The choices for the size of a phase's largest update, in bytes.
 _SIZES = (50, 50, 3000, 8000, 16_000, 32_000, 100_000)
+#: The choices for the size from which the leader syncs in the background, in bytes.
+_BACKGROUND_SIZES = (0, 10_000, 10_000, 512 * 1024, 512 * 1024)
 #: The choices for the leader's bandwidth, in bytes per second.
 _BANDWIDTHS = (1e9, 1e9, 2e6, 7e5, 4e5)
 #: The choices for the extra latency of a follower's link, and for the duration of a peer's syncs, in seconds.
@@ -32,6 +35,9 @@ _LATENCIES_S = (0.0, 0.0, 0.004, 0.02, 0.04)
 _SYNCS_S = (0.0,) * 6 + (0.002, 0.03, 0.06)
 #: The choices for the time between two requests, in seconds.
 _GAPS_S = (0.0, 0.0, 0.001, 0.003, 0.01, 0.03, 0.1)
+_QUERY_FRAMES = pack_queries([encode_command("get", "k")])
+#: The default is far beyond what a run writes.
+_THRESHOLDS = {("server.host.host", "_APPLY_QUEUE_SIZE_MAX"): 16_000}
 
 
 class SteadyLoad:
@@ -47,7 +53,7 @@ class SteadyLoad:
             peer_msg_data_size=random.choice((4096, 65536)),
         )
         cluster.make_machine = lambda peer: KeyValueMachine(inline=seed % 2 == 0)
-        cluster.limits.background_size_min = random.choice((10_000, 512 * 1024))
+        cluster.limits.background_size_min = random.choice(_BACKGROUND_SIZES)
         cluster.limits.uncommitted_count_max = random.choice((4, 64))
         for peer in cluster.peers.values():
             peer.allocation_size = 1024 * 1024  # The engine writes any batch that exceeds the preallocated space.
@@ -55,20 +61,37 @@ class SteadyLoad:
 
     def run(self) -> None:
         """Run all phases. Raises `Violation`."""
+        with shrunk(_THRESHOLDS):
+            self._run_phases()
+
+    def _run_phases(self) -> None:
         cluster = self.cluster
         random = self._random
         cluster.start()
         long_pause = random.randrange(_PHASE_COUNT - 1)
         for phase in range(_PHASE_COUNT):
-            cluster.run_until(cluster.leader)
-            leader = cluster.leader()
-            assert leader is not None
+            leader = self._await_leader()
             self._vary_speeds(leader)
             self._size_max = random.choice(_SIZES)
             for _ in range(_REQUEST_COUNT):
                 self._draw_request()(leader)
                 cluster.run(random.choice(_GAPS_S))
             cluster.run(1.05 * BANDWIDTH_TTL if phase == long_pause else 0.3)
+        self._stall_leader_disk()
+
+    def _await_leader(self) -> SimulatedPeer:
+        self.cluster.run_until(self.cluster.leader)
+        leader = self.cluster.leader()
+        assert leader is not None
+        return leader
+
+    def _stall_leader_disk(self) -> None:
+        """Let the sync of one update exceed its timeout. Depending on the limit, it runs in the background."""
+        leader = self._await_leader()
+        leader.disk.sync_s = 2 * leader.settings.election_timeout_max
+        self._size_max = _SIZES[0]
+        self._update(leader)
+        self.cluster.run(2 * leader.disk.sync_s)
 
     def _vary_speeds(self, leader: SimulatedPeer) -> None:
         network = self.cluster.network
@@ -77,12 +100,11 @@ class SteadyLoad:
         for peer in self.cluster.alive:
             network.slow[leader.id, peer.id] = self._random.choice(_LATENCIES_S)
             peer.disk.sync_s = self._random.choice(_SYNCS_S)
-        if self._random.random() < 0.15:
-            leader.disk.sync_s = 1.1 * leader.settings.election_timeout_max
 
     def _draw_request(self) -> Callable[[SimulatedPeer], None]:
-        requests = (self._update, self._update_directly, self._query, self._read_index, self._await_notice)
-        return self._random.choices(requests, weights=(8, 2, 1, 1, 2))[0]
+        reads = (self._query, self._query_locally, self._read_index)
+        requests = (self._update, self._update_directly, self._await_notice, *reads)
+        return self._random.choices(requests, weights=(9, 2, 2, 1, 1, 1))[0]
 
     def _send(self, leader: SimulatedPeer, frames: list[bytes], id_size: int = 4) -> None:
         self.cluster.network.send(_CLIENT, leader.id, [self._random.randbytes(id_size), *frames])
@@ -105,7 +127,13 @@ class SteadyLoad:
 
     def _query(self, leader: SimulatedPeer) -> None:
         id_size = self._random.choice((4, constants.ECHOED_ID_SIZE_MAX))
-        self._send(leader, [constants.QUERY, SECRET, *pack_queries([encode_command("get", "k")])], id_size)
+        self._send(leader, [constants.QUERY, SECRET, *_QUERY_FRAMES], id_size)
+
+    def _query_locally(self, leader: SimulatedPeer) -> None:
+        cluster = self.cluster
+        if (reads := leader.running.open_reads) is not None:
+            reads.on_local_reply = lambda *frames: cluster.trace.note(cluster.now, f"{leader.id} reads", frames)
+            reads.add_local(self._random.randbytes(4), *_QUERY_FRAMES, leader.now())
 
     def _read_index(self, leader: SimulatedPeer) -> None:
         self._send(leader, [constants.READ_INDEX, SECRET])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft
-from simulator.drifts import DRIFTS
+from simulator.drifts import DRIFTS, ROLE_DRIFT
 from support.builds import BUILDS, COMPILED
 from zmqraft.config.settings import Settings
 from zmqraft.core.log_terms import LogTerms
@@ -69,8 +69,8 @@ _CLASSES: dict[str, dict[str, type]] = {
     },
     "loop_io": {"owner": PeerSockets, "link": ZmqRpcSocket, "links[peer_id]": ZmqRpcSocket, "self.file": IndexFile},
 }
-#: Attributes of the loop that are compiled objects, although their names are in that table.
-_COMPILED = re.compile(r"self\._(tail|peer)\b")
+#: Comments, and the attributes that are compiled objects although their names are in that table.
+_IGNORED = re.compile(r"#.*|self\._(tail|peer)\b")
 
 
 def quoted_names(line: str) -> list[str]:
@@ -109,7 +109,14 @@ def test_both_copies_name_each_other() -> None:
 
 
 def test_each_copied_function_has_a_drift() -> None:
-    assert {*map(str, DRIFTS)} == {original for original, _ in copies_named_by_loop()}
+    assert {*map(str, (*DRIFTS, ROLE_DRIFT))} == {original for original, _ in copies_named_by_loop()}
+
+
+def test_drifts_fit_the_source() -> None:
+    """Only `.ci/weekly` runs the drifts. Whoever changes such a rule must learn of its copy sooner."""
+    for drift in DRIFTS:
+        with drift.patch():
+            pass
 
 
 def members_of(cls: type) -> set[str]:
@@ -126,7 +133,7 @@ def members_of(cls: type) -> set[str]:
 @pytest.mark.parametrize(("module", "expression"), [(module, each) for module in _CLASSES for each in _CLASSES[module]])
 def test_used_attributes_exist(module: str, expression: str) -> None:
     """Otherwise, a rename would fail only on a rare path, or an assignment would create a stray attribute."""
-    source = _COMPILED.sub("", (SOURCES / f"{module}.pyx").read_text(encoding="utf-8"))
+    source = _IGNORED.sub("", (SOURCES / f"{module}.pyx").read_text(encoding="utf-8"))
     used = {*re.findall(rf"\b_?{re.escape(expression)}\.(?!py\b)(\w+)", source)}
     assert used
     assert used - members_of(_CLASSES[module][expression]) == set()

@@ -59,6 +59,7 @@ class ReadBudget:
         if caller.role >= self._exempt_role:
             return
         started_at = now - seconds
+        # The commit loop relies on this exemption: it serves a reader itself only outside this window.
         if self._last_other_write(caller.key) + WRITE_WINDOW <= started_at:
             return
         paid_at, _ = self._accounts.get(caller.key, (-math.inf, now))

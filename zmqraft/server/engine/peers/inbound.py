@@ -69,6 +69,7 @@ def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration
 
 def unpack_append(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
     """Convert a PackedAppend to the header frames of an AppendEntries and a batch with first index 0."""
+    # The commit loop copies this in `_add_packed`.
     *_, table, data = Protocols.PACKED_APPEND.decode_request(frames)
     header = frames[1:7]  # secret, leader id, term, previous index, previous term, commit index
     return [constants.APPEND_ENTRIES, *header], unpack(0, table, data)
