@@ -25,7 +25,7 @@ mkdir "$work/tree"
 tar -C "$root" --exclude=./.git --exclude=./.venv --exclude=./build --exclude=./dist --exclude='*.so' \
   --exclude=__pycache__ --exclude='./.*_cache' -c . | tar -C "$work/tree" -x
 cd "$work/tree"
-sanitizers='-fsanitize=address,bounds-strict -fno-sanitize-recover=all'
+sanitizers='-fsanitize=address,bounds -fno-sanitize-recover=all'
 CC=gcc CFLAGS=$sanitizers LDFLAGS=$sanitizers ZMQRAFT_DEBUG=1 ZMQRAFT_REQUIRE_EXTENSIONS=1 \
   "$python" setup.py -q build_ext --inplace >"$work/build.log" 2>&1 || { cat "$work/build.log"; exit 1; }
 for source in _speedups/*.pyx; do

@@ -13,7 +13,7 @@ from support.builds import BUILDS, COMPILED
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")]
 
-#: `.ci/run` compares at least this many seeds of each kind.
+#: `.ci/run` compares this many seeds of the kinds that the drifts use.
 _SEED_COUNT = 40
 
 
