@@ -32,7 +32,7 @@ _BACKGROUND_SIZES = (0, 10_000, 10_000, 512 * 1024, 512 * 1024)
 _BANDWIDTHS = (1e9, 1e9, 2e6, 7e5, 4e5)
 #: The choices for the extra latency of a follower's link, and for the duration of a peer's syncs, in seconds.
 _LATENCIES_S = (0.0, 0.0, 0.004, 0.02, 0.04)
-_SYNCS_S = (0.0,) * 6 + (0.002, 0.03, 0.06)
+_SYNCS_S = (0.0,) * 8 + (0.002, 0.03, 0.06, 0.12)
 #: The choices for the time between two requests, in seconds.
 _GAPS_S = (0.0, 0.0, 0.001, 0.003, 0.01, 0.03, 0.1)
 _QUERY_FRAMES = pack_queries([encode_command("get", "k")])
