@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run the tests of the compiled modules under AddressSanitizer, which checks every memory access, and leaks at the end.
 # It sees only whole allocations, so UBSan checks the indexes of arrays inside structs and classes.
-# The script works in a copy of the tree, and takes about 5 minutes. It needs gcc with libasan and libubsan, setuptools,
+# The script works in a copy of the tree, and takes about 8 minutes. It needs gcc with libasan and libubsan, setuptools,
 # Cython, and the requirements of the tests.
 #
 #   tests/asan.sh [arguments for pytest]         PYTHON chooses the interpreter
