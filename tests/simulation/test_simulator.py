@@ -198,6 +198,11 @@ def test_standby_worker_finds_cluster_through_its_own_member() -> None:
     assert run_seed(3600003838, workload=OBJECTS).violation is None
 
 
+def test_last_burst_has_time_for_a_small_quota() -> None:
+    """In this run, the client's quota lets the leader take only 14 of the last 200 updates after each timeout."""
+    check(851815682, Workload())
+
+
 @pytest.mark.slow
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "entries are applied before they are committed")
