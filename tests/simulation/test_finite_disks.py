@@ -41,6 +41,12 @@ def test_seed_passes(number: int) -> None:
     assert result.violation is None, result.message
 
 
+@pytest.mark.slow
+def test_disks_fill_equally_while_snapshots_wait() -> None:
+    """In this run, two peers have a waiting snapshot when the disks shrink, and the third has none."""
+    assert run_seed(367297871, workload=DISKS).violation is None
+
+
 @pytest.mark.parametrize("kind", [StateInMemory, Objects])
 @pytest.mark.parametrize("story", ["leader dies", "disks fill"])
 def test_plan_replays_without_the_commit_loop(kind: type[Service], story: str) -> None:

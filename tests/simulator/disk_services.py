@@ -131,6 +131,7 @@ class Service(SimulatedCluster):
         data = DataSettings("/data", compact=self._compact_settings())
         peer.settings = replace(peer.settings, data=data, max_log_entry_data_size=16 * MIB)
         peer.disk.capacity = self.disk_size()
+        peer.allocation_size = default_of("storage.log.file_log", "_ALLOCATION_SIZE") * MIB >> 20
         # All receivers share a sender's bandwidth.
         for sender_id in self.peers:
             self.network.bandwidth[sender_id] = (len(self.peers) - 1) * self.setup.link_speed * WRITE_RATE

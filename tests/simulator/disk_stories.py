@@ -168,11 +168,14 @@ class Story:
             service.run(self._plan.setup.snapshot_s + 10.0)
             peers = self._peers()[random.choice((0, 0, 1)) :]
             free_size = (random.randint(100, 250) + self._plan.setup.state_mib) * MIB
+            # The leader protects only a quorum's reserves, so no peer may get more room than another.
+            waiting_size_min = min(map(_waiting_size, peers))
             for peer in peers:
                 # Large disks have the full reserve.
                 peer.disk.foreign_size = _LARGE_DISK_SIZE
                 free, size = peer.disk.free_space("/")
-                peer.disk.capacity = size - _LARGE_DISK_SIZE - free + free_size
+                lead = _waiting_size(peer) - waiting_size_min
+                peer.disk.capacity = size - _LARGE_DISK_SIZE - free + free_size - lead
             self._write_bursts(random)
             for peer in service.alive:
                 peer.disk.capacity = 4 * service.disk_size()
@@ -242,6 +245,11 @@ class Story:
             return peer.running.last_applied > max(old_count, len(committed) - _LAG_MAX) and is_admitted
 
         service.run_until(lambda: all(map(is_current, service.alive)), _STEP_S, "all peers to catch up")
+
+
+def _waiting_size(peer: SimulatedPeer) -> int:
+    """Return the bytes that a peer need not keep free, because it has already written its next snapshot."""
+    return 0 if peer.host.compactor.policy.waiting is None else peer.log.snapshot.size
 
 
 KINDS: Final = (PlainLog, StateInMemory, StateOnDisk, Defaults, Objects)
