@@ -8,6 +8,7 @@ import pytest
 
 from drill.procedures import PROCEDURES
 from drill.run import Step, replay
+from support.process import PYTHON, Process
 
 SEQUENCES = {
     "move while one is down": "plain 3 keys / start:d stop:c move:b@a start:c move:abc fill_disks:abc",
@@ -31,6 +32,13 @@ def test_sequence(name: str, tmp_path: Path) -> None:
     report = replay(SEQUENCES[name], tmp_path)
     if report.failure is not None:
         pytest.fail(report.failure, pytrace=False)
+
+
+def test_command_uses_the_tested_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checkout's package may lack the compiled modules, which CI requires."""
+    monkeypatch.chdir(Path(__file__).parents[2])
+    with Process(*PYTHON, "-m", "tests.drill", "--replay", "plain 1 / burst") as drill:
+        assert drill.wait() == 0, (drill.output, drill.log)
 
 
 def test_sequences_have_every_procedure() -> None:
