@@ -243,6 +243,14 @@ def test_command_reports_difference_from_commit_loop(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the loop's inline apply calls `tick` earlier")
+def test_loop_ticks_the_state_machine_when_the_engine_does() -> None:
+    """In this run, a follower's `tick` stores its applied index, 98 ms sooner with the loop than without it."""
+    assert command.main(["--plain", "--compare", "--first-seed", "525710819", "--seeds", "1"]) == 0
+
+
+@pytest.mark.slow
 def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0.0)
     assert command.main(["--seeds", "3"]) == 0
