@@ -244,9 +244,8 @@ def test_command_reports_difference_from_commit_loop(capsys: pytest.CaptureFixtu
 
 @pytest.mark.slow
 @pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the loop's inline apply calls `tick` earlier")
-def test_loop_ticks_the_state_machine_when_the_engine_does() -> None:
-    """In this run, a follower's `tick` stores its applied index, 98 ms sooner with the loop than without it."""
+def test_loop_does_not_replay_a_plain_log() -> None:
+    """In this run, a restarted follower is steady before it learns that its last entries are committed."""
     assert command.main(["--plain", "--compare", "--first-seed", "525710819", "--seeds", "1"]) == 0
 
 
