@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from simulator.cluster import SimulatedCluster
+from simulator.peer import SimulatedPeer
 from zmqraft import LogEntry, StateMachineBase
 from zmqraft.protocol import EntryBatch, new_request_id
 from zmqraft.server.host import host
@@ -78,3 +79,40 @@ def test_replay_spans_iterations(machine: type[Tally], monkeypatch: pytest.Monke
 
 def test_plain_log_skips_its_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(replay(restarted(NoStateMachine), monkeypatch)) == 0
+
+
+@pytest.mark.parametrize("uses_commit_loop", [False, True], ids=["engine", "loop"])
+@pytest.mark.parametrize("by_snapshot", [False, True], ids=["truncation", "snapshot"])
+def test_plain_log_applies_entries_that_replace_lost_ones(by_snapshot: bool, uses_commit_loop: bool) -> None:
+    """If it skipped them too, it would not broadcast them as the leader."""
+    retention = {"discard": True, "keep_bytes": len(DATA), "after_bytes": len(DATA)}
+    cluster = SimulatedCluster(3, compaction=retention if by_snapshot else None, index_file_capacity=4)
+    cluster.uses_commit_loop = uses_commit_loop
+    cluster.make_machine = lambda peer: NoStateMachine()
+
+    def write(peer: SimulatedPeer, count: int) -> None:
+        for _ in range(count):
+            peer.host.local_updates.submit(DATA, new_request_id(peer.wall_seconds()), None)
+        cluster.run(2.0)
+
+    cluster.start()
+    cluster.run(2.0)
+    former = cluster.leader()
+    others = [peer_id for peer_id in cluster.ids if peer_id != former.id]
+    cluster.partition([former.id], others)
+    write(former, 8)
+    lost_index = former.log.last_index
+    cluster.kill(former.id)
+    write(cluster.leader(), 4)
+    for peer_id in others:  # This drops their queued messages, which would truncate the log before a snapshot arrives.
+        cluster.kill(peer_id)
+    cluster.heal()
+    cluster.start()
+    cluster.run(2.0)
+    assert (former.log.first_index > 1) == by_snapshot
+
+    applied: list[tuple[str, int]] = []
+    cluster.apply_handler = lambda peer, batch: applied.append((peer.id, batch.last_index))
+    write(cluster.leader(), 1)
+    assert former.log.last_index < lost_index
+    assert (former.id, former.log.last_index) in applied

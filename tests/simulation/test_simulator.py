@@ -243,13 +243,6 @@ def test_command_reports_difference_from_commit_loop(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
-def test_loop_does_not_replay_a_plain_log() -> None:
-    """In this run, a restarted follower is steady before it learns that its last entries are committed."""
-    assert command.main(["--plain", "--compare", "--first-seed", "525710819", "--seeds", "1"]) == 0
-
-
-@pytest.mark.slow
 def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0.0)
     assert command.main(["--seeds", "3"]) == 0

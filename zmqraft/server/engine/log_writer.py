@@ -61,6 +61,8 @@ class LogWriter:
         self._timeout = timeout
         self._on_truncate = on_truncate
         self._stored_record = AdmissionRecord.decode(persistence.admission)
+        #: The entries up to this index were in the log at the start, and no leader has replaced them.
+        self.inherited_index = log.last_index
         #: The configuration last saved by `store_configuration`.
         self.stored_configuration: ClusterConfiguration | None = None
         #: The updates that were proposed in this iteration, but are not written yet. They are replicated from memory.
@@ -125,6 +127,7 @@ class LogWriter:
                 )
                 self._on_truncate()
                 self._log.truncate_after(effect.index)
+                self.inherited_index = min(self.inherited_index, effect.index)
             elif isinstance(effect, CheckpointToLog):
                 self._log.append(EntryBatch.from_entries([LogEntry.checkpoint(effect.index, effect.term)]))
             elif isinstance(effect.entries, EntryBatch):
