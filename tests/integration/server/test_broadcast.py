@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator
@@ -12,13 +13,14 @@ from typing import Any, cast
 import pytest
 import zmq
 
-from support.clusters.local_cluster import SECRET, cluster_settings, wait_for
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.network.hostile import RawConnection
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftSubscriber
-from zmqraft.protocol import EntryBatch, new_request_id
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import BroadcastSettings, build_peer
+from zmqraft.server.runtime.parts import open_log
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 
 
@@ -162,3 +164,40 @@ def test_publishes_entries_applied_by_custom_state_machine(tmp_path: Path) -> No
     # Entries that predate a start are not published again.
     assert published.count((first, True)) == 1
     assert all(was_applied for _, was_applied in published)
+
+
+def test_publishes_entries_that_replace_lost_ones(tmp_path: Path) -> None:
+    members = {settings.id: settings for settings in cluster_settings(tmp_path, 3)}
+    published: list[int] = []
+    heartbeats: list[int] = []
+
+    def pulse(index: int, term: int, entries: EntryBatch) -> None:
+        published.extend(entry.index for entry in entries)
+        heartbeats.append(index)
+
+    with SteadyCluster() as cluster:
+        for settings in members.values():
+            cluster.add(settings, Slow([]))
+        cluster.wait_applied()
+        leader = cluster.leader()
+        follower, successor = (peer for peer in cluster.peers.values() if peer is not leader)
+        follower.close()
+        # As if only this follower had received the leader's last entries.
+        with contextlib.closing(open_log(members[follower.id])) as log:
+            indexes = range(log.last_index + 1, log.last_index + 100)
+            lost = [LogEntry(index, log.last_term, EntryType.STATE, new_request_id(), b"lost") for index in indexes]
+            log.append(EntryBatch.from_entries(lost))
+            log.sync()
+        client = cluster.client()
+        client.transfer_leadership(successor.id)
+        client.request_update(b"replacement")
+        follower = cluster.add(members[follower.id], Slow([]))
+        cluster.wait_applied()
+        client.transfer_leadership(follower.id)
+        with ZmqRaftSubscriber(follower.url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as subscriber:
+            subscriber.on("pulse", pulse)
+            wait_for(lambda: heartbeats, "the publisher")
+            last: int = subscriber.request_update(new_request_id(), b"data")
+            wait_for(lambda: heartbeats[-1] >= last, "the broadcast")
+    assert last in indexes
+    assert last in published
