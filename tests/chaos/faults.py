@@ -406,6 +406,8 @@ class FaultInjector:
             network.swap(moved, stale)
         self._record(f"{moved} and {stale} swapped addresses, and the record of {stale} is stale")
         self._cluster.begin(moved, stale)
+        # A retry kills two peers again, so a slow start must not count toward its timeout.
+        self._wait(lambda: self._cluster.status(moved), f"{moved} to start at its new address")
         is_misrouted = False
         # During a resolver outage, peers connect to their cached addresses, and may then never need another lookup.
         retry_at = time.monotonic() + 10
