@@ -126,6 +126,11 @@ class Endpoint:
                 others = [other for other in self.addresses if other != address]
                 self.addresses = (*others, address)
 
+    def set_mechanism(self, mechanism: str) -> None:
+        """Cache the security mechanism that a failed handshake has revealed, like the result of a probe."""
+        self._probed_at = time.monotonic()
+        self._mechanism = mechanism
+
     def mechanism(self, address: str) -> str:
         """Return the server's cached security mechanism, or "" if unknown, and refresh it in the background.
 

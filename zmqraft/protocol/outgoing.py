@@ -408,6 +408,8 @@ class OutgoingConnection:
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self._attempt_failed(Failure.KEY_REFUSED if self._keys else Failure.HUNG_UP, now)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+            # The next attempt may come from a new connection, and see only a disconnect.
+            self.endpoint.set_mechanism(PLAIN if self._keys else ENCRYPTED)
             self._attempt_failed(Failure.NO_KEYS if self._keys else Failure.KEYS_NEEDED, now)
         elif event == zmq.EVENT_DISCONNECTED and self.state is ConnectionState.CONNECTED:
             if now > self._started_at + self.setup_s + _BACKOFF_RESET_S:

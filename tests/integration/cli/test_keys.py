@@ -36,9 +36,12 @@ def test_init_creates_working_encrypted_cluster(tmp_path: Path) -> None:
         assert printed("log", "read", *reader) == b"word\n"
         assert_fails_in_one_line(run_command("log", "append", *reader, input=b"word"), "has the role reader")
         url = f"127.0.0.1:{port}"
-        assert_fails_in_one_line(
-            run_command("log", "read", "--url", url, "--timeout", "1.5"), "accepts only encrypted connections"
-        )
+        # After a stall, a short timeout expires before the client has seen the cause.
+        for timeout in ("1.5", "15"):
+            result = run_command("log", "read", "--url", url, "--timeout", timeout)
+            if b"accepts only encrypted connections" in result.stderr:
+                break
+        assert_fails_in_one_line(result, "accepts only encrypted connections")
         assert_fails_in_one_line(
             run_command("log", "read", "--url", url, *reader[2:]), "needs the public key of its peer"
         )

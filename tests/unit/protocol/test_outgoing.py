@@ -40,3 +40,14 @@ def test_only_a_probe_overrules_a_mechanism_mismatch(
         monkeypatch.setattr(connection.endpoint, "mechanism", lambda _: probed)
         connection._handle_event(zmq.EVENT_DISCONNECTED, 0, 0.0)
         assert connection.diagnose() is expected
+
+
+def test_new_connection_knows_of_an_earlier_mechanism_mismatch() -> None:
+    """A client that searches for the leader makes a new connection for each attempt."""
+    url = free_url()
+    with zmq.Context() as context:
+        first, second = (OutgoingConnection(zmq.DEALER, context, url) for _ in range(2))
+        first.address = second.address = "127.0.0.1"
+        first._handle_event(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH, 0.0)
+        second._handle_event(zmq.EVENT_DISCONNECTED, 0, 0.0)
+        assert second.diagnose() is Failure.KEYS_NEEDED
