@@ -39,6 +39,7 @@ def test_init_creates_working_encrypted_cluster(tmp_path: Path) -> None:
         # After a stall, a short timeout expires before the client has seen the cause.
         for timeout in ("1.5", "15"):
             result = run_command("log", "read", "--url", url, "--timeout", timeout)
+            assert_fails_in_one_line(result, f"{timeout} s: the request timed out")
             if b"accepts only encrypted connections" in result.stderr:
                 break
         assert_fails_in_one_line(result, "accepts only encrypted connections")
