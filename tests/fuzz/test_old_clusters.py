@@ -26,6 +26,8 @@ _PROTOCOLS = [
     and not InboundRpcs.is_peer_type(protocol.message_type)
 ]
 _EXTREMES = (0, 1, 2**31, 2**32, 2**52, INTEGER_MAX - 1, INTEGER_MAX)
+#: Then a new cluster takes over. Otherwise, a long run would reach the number of events that counts as a livelock.
+_REQUESTS_PER_CLUSTER = 10_000
 
 
 def compacted_cluster(snapshot_count: int) -> tuple[VirtualCluster, list[Peer]]:
@@ -82,13 +84,17 @@ def test_extreme_integers(past: str, seed: int, fuzz_seconds: float | None) -> N
     edges = (log.snapshot.index, log.snapshot.size, log.last_index, INTEGER_MAX - log.snapshot.size)
     integers = [*_EXTREMES, *(edge + step for edge in edges for step in (-2, -1, 0, 1))]
     values = [b"", b"\xff" * 8, *map(encode_uint, integers)]
-    numbers = itertools.count()
+    numbers = itertools.count(1)
 
     def check(request: object) -> None:
+        nonlocal cluster, peers
         assert isinstance(request, list)
+        number = next(numbers)
+        if number % _REQUESTS_PER_CLUSTER == 0:
+            cluster, peers = _CLUSTERS[past]()
         for peer in peers:
             # Each connection is new, so that no limit hides a request.
-            cluster.request(peer.id, b"\1", request, client=b"%d" % next(numbers))
+            cluster.request(peer.id, b"\1", request, client=b"%d" % number)
         cluster.run(0.001)
         cluster.client_replies.clear()
         for peer in peers:
