@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from simulator.machine import KeyValueMachine, encode_command
 from simulator.peer import SimulatedPeer
 from support.apps.exclusive import Appender
 from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, sync_in_background
@@ -248,3 +249,53 @@ def test_peer_ignores_the_error_for_its_notice() -> None:
     assert follower.running.dropped["unsupported request"] == 1
     assert leader.running.dropped["unsupported by a peer"] == 1
     assert (leader.running.raft.is_leader, leader.running.raft.current_term) == (True, term)
+
+
+class DurableMachine(KeyValueMachine):
+    """A state machine that keeps its state across restarts, if the peer gets the same instance."""
+
+    @property
+    def last_applied(self) -> int:
+        return self.index
+
+
+def restarted_after_change() -> tuple[VirtualCluster, Peer]:
+    """Return a follower that has restarted with a state machine whose state is newer than a membership change."""
+    cluster = VirtualCluster(4, peer_type=FilePeer, is_bootstrapped=False)
+    for peer in cluster.peers.values():
+        machine = DurableMachine()
+        peer._make_machine = lambda machine=machine: machine
+    cluster.start()
+    leader = cluster.leader()
+    follower, other, removed = (peer for peer in cluster.peers.values() if peer is not leader)
+    cluster.change([leader.id, follower.id, other.id])
+    removed.stop()
+    cluster.commit(encode_command("put", "key", 0))
+    cluster.run(1.0)
+    follower.stop()
+    cluster.start(follower.id)
+    cluster.run(1.0)
+    return cluster, follower
+
+
+@pytest.mark.parametrize("has_writes", [False, True], ids=["idle", "writing"])
+def test_snapshots_after_a_restart_have_the_current_members(has_writes: bool) -> None:
+    cluster, follower = restarted_after_change()
+    for number in range(2):
+        if has_writes:
+            cluster.commit(encode_command("put", "key", number))
+            cluster.run(0.1)
+        job = follower.host.compactor.request(force=True, install=False, rewrite=True)
+        follower.wake()
+        cluster.run_until(job.done, 2.0)
+        assert follower.log.snapshot.index == job.result()
+        assert follower.log.snapshot.context.peers == cluster.leader().running.raft.configuration.to_value()
+
+
+@needs_loop
+def test_loop_starts_after_the_engine_has_dropped_old_configurations() -> None:
+    cluster, follower = restarted_after_change()
+    assert not follower.host.loop.is_active
+    cluster.commit(encode_command("put", "key", 1))
+    cluster.run_until(lambda: follower.host.loop.is_active, 2.0)
+    assert follower.running.raft.configurations.previous is None
