@@ -26,7 +26,7 @@ _PROTOCOLS = [
     and not InboundRpcs.is_peer_type(protocol.message_type)
 ]
 _EXTREMES = (0, 1, 2**31, 2**32, 2**52, INTEGER_MAX - 1, INTEGER_MAX)
-#: Then a new cluster takes over. Otherwise, a long run would reach the number of events that counts as a livelock.
+#: Requests before a cluster is replaced. In a long run, it would reach the number of events that counts as a livelock.
 _REQUESTS_PER_CLUSTER = 10_000
 
 

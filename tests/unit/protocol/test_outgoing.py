@@ -2,11 +2,12 @@
 
 import itertools
 import tracemalloc
+from pathlib import Path
 
 import pytest
 import zmq
 
-from support.clusters.local_cluster import wait_for
+from support.clusters.local_cluster import key_of_peer, wait_for
 from support.command import free_url
 from zmqraft.protocol.endpoints import PLAIN
 from zmqraft.protocol.outgoing import Failure, OutgoingConnection
@@ -42,12 +43,16 @@ def test_only_a_probe_overrules_a_mechanism_mismatch(
         assert connection.diagnose() is expected
 
 
-def test_new_connection_knows_of_an_earlier_mechanism_mismatch() -> None:
+@pytest.mark.parametrize(("has_keys", "expected"), [(False, Failure.KEYS_NEEDED), (True, Failure.NO_KEYS)])
+def test_new_connection_knows_of_an_earlier_mechanism_mismatch(
+    has_keys: bool, expected: Failure, tmp_path: Path
+) -> None:
     """A client that searches for the leader makes a new connection for each attempt."""
-    url = free_url()
+    keys = key_of_peer(tmp_path / "client.key") if has_keys else None
+    url = f"{free_url()}?key={keys.public}" if keys else free_url()
     with zmq.Context() as context:
-        first, second = (OutgoingConnection(zmq.DEALER, context, url) for _ in range(2))
+        first, second = (OutgoingConnection(zmq.DEALER, context, url, keys=keys) for _ in range(2))
         first.address = second.address = "127.0.0.1"
         first._handle_event(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH, 0.0)
         second._handle_event(zmq.EVENT_DISCONNECTED, 0, 0.0)
-        assert second.diagnose() is Failure.KEYS_NEEDED
+        assert second.diagnose() is expected
