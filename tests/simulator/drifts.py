@@ -108,7 +108,7 @@ DRIFTS = (
     Drift(Raft, "begin_read", "self.append_sent_since_read = False", "pass"),
     Drift(Raft, "confirmed_read", "acknowledged[self.id] = self.newest_read", "pass"),
     Drift(Raft, "log_synced", "self.role is _LEADER", "self.role is _LEADER and not self.progress", OBJECTS),
-    Drift(Raft, "_maybe_commit", "_commit_to(index)", "_commit_to(min(index, self.synced_index))"),
+    Drift(Raft, "_maybe_commit", "commit_to(index)", "commit_to(min(index, self.synced_index))"),
     Drift(Progress, "record_sent", "self.notice_at = math.inf", "pass"),
     Drift(Progress, "maybe_update", "min(commit_index, last_index)", "0"),
     Drift(Progress, "maybe_notify_commit", "self.awaited_index > self", "self.awaited_index >= self"),

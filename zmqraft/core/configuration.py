@@ -106,6 +106,15 @@ class ClusterConfiguration:
         return replace(self, old=None)
 
     @property
+    def fallback(self) -> ClusterConfiguration:
+        """The configuration to use before this one's entry, if no earlier entry or snapshot tells.
+
+        For a joint configuration, these are the old members. Any other one is appended only after its change is
+        committed (§6), or by ``zmqraft data recover``, so it is safe to use early.
+        """
+        return ClusterConfiguration(self.old or self.peers)
+
+    @property
     def removed(self) -> set[str]:
         """The ids of the peers that the current change removes."""
         return self.urls.keys() - dict(self.peers).keys()

@@ -330,6 +330,37 @@ def test_own_snapshot_keeps_a_change_that_a_zmq_raft_snapshot_has_replaced(monke
     assert behind.members == "1234"
 
 
+def test_guessed_members_never_reach_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer misses one change, and writes a snapshot of a state that is older than the next change."""
+    monkeypatch.setattr("support.virtual.virtual_cluster._Machine.snapshot", lambda _: b"state")
+    cluster = VirtualCluster(3)
+    cluster.add("4", "123")
+    cluster.add("5", "123")
+    cluster.zmq_raft_ids = set("12345")
+    cluster.start()
+    cluster.change("1234")
+    cluster.run(1.0)
+    leader = cluster.leader()
+    behind = next(peer for peer in cluster.peers.values() if peer is not leader)
+    cluster.crash(behind.id)
+    cluster.change("12345")
+    index = advance(cluster, 3)
+    compact_all(cluster, *(peer for peer in cluster.peers.values() if peer is not behind), index=index)
+    cluster.start(behind.id)
+    index = advance(cluster, 1)
+    cluster.run_until(lambda: behind.running.last_applied == index)
+    assert behind.members != "12345"
+    cluster.change("1235")
+    cluster.run_until(lambda: behind.members == "1235")
+
+    monkeypatch.setattr(type(behind.running), "zmq_raft_members", lambda _: [])
+    monkeypatch.setattr(behind.host, "capture_snapshot", lambda on_captured: on_captured(index, b"state"))
+    compaction = behind.host.compactor.request(force=True, install=False)
+    cluster.run_until(compaction.done)
+    assert compaction.result() == index
+    assert sorted(dict(behind.log.snapshot.context.peers)) == list("12345")
+
+
 def test_joint_configuration_stays_unconfirmed() -> None:
     """The configuration after it may have the same peers, so a list of peers confirms neither. Found by seed 17949."""
     cluster = VirtualCluster(3)

@@ -20,6 +20,7 @@ from support.virtual.bare_raft import (
     replicate,
     sync,
 )
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import (
     AppendEntries,
     AppendToLog,
@@ -99,6 +100,14 @@ def test_leader_confirms_configuration_after_snapshot(sender: str, ids: str, kno
     raft.on_snapshot_installed(5, 2, None)
     raft.confirm_configuration(sender, members(ids).urls)
     assert raft.is_configuration_known == known
+
+
+@pytest.mark.parametrize("change", [members("12", old="1234"), members("1234")], ids=["joint", "final"])
+def test_truncation_never_restores_guessed_members(change: ClusterConfiguration) -> None:
+    raft = make_raft(is_configuration_known=False)
+    raft.step_append_entries(replace(append(1, 0, 0, 1), configurations=[(1, change)]), 0.0)
+    raft.step_append_entries(append(2, 0, 0, 2), 0.0)
+    assert (raft.configuration, raft.is_configuration_known) == (members("1234"), True)
 
 
 def test_role_follows_configuration() -> None:

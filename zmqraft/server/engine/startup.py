@@ -10,7 +10,7 @@ from __future__ import annotations
 from random import Random
 
 from zmqraft import constants
-from zmqraft.api import LogBase, PersistenceBase
+from zmqraft.api import LogBase, PersistenceBase, SnapshotContext
 from zmqraft.config.settings import Settings
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.log_terms import LogTerms
@@ -74,7 +74,7 @@ def open_raft(
             vote_retry=settings.rpc_timeout,
         ),
         prevent_spiral_elections=settings.prevent_spiral_elections,
-        is_configuration_known=_is_configuration_known(log),
+        is_configuration_known=is_configuration_known(log),
         is_admitted=record.is_admitted,
     )
 
@@ -90,16 +90,15 @@ def check_last_applied(log: LogBase, last_applied: int) -> None:
         )
 
 
-def _is_configuration_known(log: LogBase) -> bool:
-    """Return False if the snapshot was installed without a configuration, and the log contains none either.
+def is_configuration_known(log: LogBase) -> bool:
+    """Return False if the snapshot was installed without a configuration, and the log contains none either."""
+    has_entry = any(index >= log.first_index for index in log.config_indexes())
+    return has_entry or not _is_unknown(log.snapshot.context)
 
-    Such a snapshot has no peers, but a nonzero ``requests_expired_until``; see `SnapshotContext.unknown`.
-    """
-    context = log.snapshot.context
-    is_missing = context.peers is None and context.requests_expired_until > 0
-    if not is_missing:
-        return True
-    return any(index >= log.first_index for index in log.config_indexes())
+
+def _is_unknown(context: SnapshotContext) -> bool:
+    """Return whether a snapshot was installed without a configuration; see `SnapshotContext.unknown`."""
+    return context.peers is None and context.requests_expired_until > 0
 
 
 def recover_configurations(settings: Settings, log: LogBase, persistence: PersistenceBase) -> ConfigurationHistory:
@@ -130,10 +129,12 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
         return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, configurations)
     base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
     is_stored_from_log = (persistence.peers_index or 0) >= log.first_index
-    if is_stored_from_log or persistence.peers is None:
+    # The state file is written after the log, so a crash may have left the guess in it.
+    may_be_guess = bool(configurations) and _is_unknown(context)
+    if is_stored_from_log or may_be_guess or persistence.peers is None:
         # The state file does not tell who the members were before the log began. The log's first change does.
         change = base
         if configurations:
             _, change = configurations[0]
-        base = ClusterConfiguration(change.old or change.peers)
+        base = change.fallback
     return ConfigurationHistory(base, base_index=0, entries=configurations)
