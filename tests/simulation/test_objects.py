@@ -184,6 +184,26 @@ def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     assert member.replica.state == expected != copy
 
 
+def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 104904511: a member that had missed its removal got no entries, and retried the compaction forever."""
+    scenario = Scenario("client")
+    cluster, follower = scenario.cluster, scenario.follower
+    scenario.applications.counts["corrupted replicas"] = 1
+    send, cut = cluster.network.send, (scenario.leader.id, follower.id)
+    monkeypatch.setattr(cluster.network, "send", lambda *args, **more: args[:2] == cut or send(*args, **more))
+    scenario.write()
+    scenario.write()
+    follower.call_soon(partial(follower.machine.replica.fail, "corrupted"))
+    cluster.run(1.0)
+    index = follower.machine.replica.state.position.log_index
+    assert follower.machine.last_applied < index
+    jobs = follower.work["applier jobs"]
+    cluster.run(2.0)
+    assert follower.work["applier jobs"] == jobs
+    monkeypatch.undo()
+    cluster.run_until(lambda: follower.log.snapshot.index >= index, 20.0)
+
+
 def test_leadership_reaches_the_only_healthy_replica() -> None:
     """Seed 4140006958: two members with failed replicas passed leadership back and forth."""
     scenario = Scenario("client")
