@@ -30,6 +30,7 @@ for name in ("O_DIRECTORY", "fchmod", "fdatasync", "fork", "geteuid", "major", "
              "pwrite", "register_at_fork", "sched_getaffinity", "statvfs"):
     if hasattr(os, name):
         delattr(os, name)
+del os.pipe  # Windows has pipes, but cannot poll them.
 """
 #: Runs a program with ``arguments`` as its command line.
 RUN_PROGRAM = """

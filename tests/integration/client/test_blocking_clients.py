@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import socket
 import textwrap
 import threading
 from collections.abc import Iterator
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NoReturn, cast
 from unittest.mock import patch
@@ -16,9 +17,9 @@ import pytest
 import zmq
 
 from support.clusters.local_cluster import wait_for
-from support.command import free_ports
+from support.command import free_ports, free_url
 from support.network.fake_peers import SECRET, FakePeers, fake_peers
-from support.process import run_program, run_python
+from support.process import open_descriptors, run_program, run_python
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber, ZmqSocketBase
 from zmqraft.client.arguments import ClientKeywords, Urls
 from zmqraft.client.io.io_thread import IoThread, RequestFuture
@@ -238,9 +239,6 @@ class InterruptedSocket:
             self._inner.send(data)
         raise KeyboardInterrupt
 
-    def close(self) -> None:
-        self._inner.close()
-
 
 def closes_in_time(client: ZmqRaftClient) -> bool:
     """Return whether `close` returns. It runs in a thread, so that a failing test does not hang."""
@@ -270,6 +268,18 @@ def test_client_survives_interrupt_during_wakeup(sent: bool, used: bool) -> None
             thread.call(lambda _now: done.set())
             assert done.wait(LONG_S)
         assert closes_in_time(client)
+
+
+@pytest.mark.quick
+def test_client_of_an_idle_thread_closes_cleanly() -> None:
+    """Free-threaded Python leaves an idle thread's objects to the collector, which finalizes them in any order."""
+    ZmqRaftClient(url := free_url()).close()  # This creates what all clients share.
+    count = len(open_descriptors())
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(50):
+            pool.submit(ZmqRaftClient, url).result().close()
+            gc.collect()
+    wait_for(lambda: len(open_descriptors()) <= count, "the release of the descriptors")
 
 
 @pytest.mark.parametrize("resumes", [True, False])

@@ -247,15 +247,27 @@ class ThreadSignal:
         return wait_in_steps(lambda seconds: self._lock.acquire(timeout=seconds), deadline - time.monotonic())
 
 
+class _SelfClosingSocket(socket.socket):
+    """A socket that is closed without a ResourceWarning when its last reference is dropped.
+
+    The owner's ``__del__`` cannot do that, because the garbage collector may finalize the socket first.
+    """
+
+    def __del__(self) -> None:
+        self.close()
+
+
 class _PollInterrupt:
-    """A socket pair with which other threads interrupt the I/O thread's poll.
+    """A socket pair with which other threads interrupt the I/O thread's poll. Windows cannot poll a pipe.
 
     There is no ``close`` method. The sockets are closed when the last reference is dropped, so they cannot be closed
     while another thread is inside `set`.
     """
 
     def __init__(self) -> None:
-        self.reader, self.writer = socket.socketpair()
+        reader, writer = socket.socketpair()
+        self.reader = _SelfClosingSocket(reader.family, reader.type, reader.proto, reader.detach())
+        self.writer = _SelfClosingSocket(writer.family, writer.type, writer.proto, writer.detach())
         self.reader.setblocking(False)
         self.writer.setblocking(False)
         # One byte between two calls of `clear` is enough. `set` copies `_clear_count` to `_set_at_count` after it has
@@ -280,11 +292,6 @@ class _PollInterrupt:
         """Drain `reader`. Look for work afterward, because a `set` during this call may have no effect."""
         self.reader.recv(16)
         self._clear_count += 1
-
-    def __del__(self) -> None:
-        with contextlib.suppress(AttributeError):  # the constructor has failed
-            self.writer.close()
-            self.reader.close()
 
 
 class IoThread(Driver):
