@@ -165,10 +165,10 @@ class Peer(SimulatedPeer):
         """Take a snapshot of the entries up to an index, and compact the log."""
         engine, log = self.running, self.log
         context = log.snapshot.context
-        base = (ClusterConfiguration.from_value(settings_of(self.id, self.configured or self.cluster.ids).peer_urls), 0)
+        base = (0, ClusterConfiguration.from_value(settings_of(self.id, self.configured or self.cluster.ids).peer_urls))
         if context.peers is not None:
-            base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
-        configuration, at = configuration_at(index, log, base)
+            base = (context.peers_index, ClusterConfiguration.from_value(context.peers))
+        at, configuration = configuration_at(index, log, base)
         context = SnapshotContext(configuration.to_value(), at, log.packed_requests(index), log.requests_expired_until)
         context = replace(context, timestamp_max=log.timestamp_max(index))
         frames = [entry.to_bytes() for entry in self.applied[:index]]
