@@ -200,6 +200,10 @@ def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyP
     jobs = follower.work["applier jobs"]
     cluster.run(2.0)
     assert follower.work["applier jobs"] == jobs
+    # The wait does not delay another repair.
+    follower.call_soon(partial(follower.machine.replica.fail, "corrupted"))
+    cluster.run(2.0)
+    assert not follower.machine.has_failed
     monkeypatch.undo()
     cluster.run_until(lambda: follower.log.snapshot.index >= index, 20.0)
 

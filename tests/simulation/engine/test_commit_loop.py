@@ -292,13 +292,6 @@ def test_snapshots_after_a_restart_have_the_current_members(has_writes: bool) ->
         assert follower.log.snapshot.context.peers == cluster.leader().running.raft.configuration.to_value()
 
 
-def test_restart_drops_the_configurations_that_the_state_has_passed() -> None:
-    """The commit loop never drops any, and the check of a retried change relies on the oldest one."""
-    _, follower = restarted_after_change()
-    raft = follower.running.raft
-    assert [configuration for _, configuration in raft.configurations] == [raft.configuration]
-
-
 @needs_loop
 def test_loop_starts_after_a_restart_without_a_further_commit() -> None:
     _, follower = restarted_after_change()

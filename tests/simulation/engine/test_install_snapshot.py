@@ -330,8 +330,9 @@ def test_own_snapshot_keeps_a_change_that_a_zmq_raft_snapshot_has_replaced(monke
     assert behind.members == "1234"
 
 
-def test_guessed_members_never_reach_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The peer misses one change, and writes a snapshot of a state that is older than the next change."""
+@pytest.mark.parametrize("has_next_change", [False, True])
+def test_guessed_members_never_reach_a_snapshot(monkeypatch: pytest.MonkeyPatch, has_next_change: bool) -> None:
+    """The peer misses a change, and writes a snapshot. Only the next change can tell it who the members were."""
     monkeypatch.setattr("support.virtual.virtual_cluster._Machine.snapshot", lambda _: b"state")
     cluster = VirtualCluster(3)
     cluster.add("4", "123")
@@ -350,15 +351,18 @@ def test_guessed_members_never_reach_a_snapshot(monkeypatch: pytest.MonkeyPatch)
     index = advance(cluster, 1)
     cluster.run_until(lambda: behind.running.last_applied == index)
     assert behind.members != "12345"
-    cluster.change("1235")
-    cluster.run_until(lambda: behind.members == "1235")
+    members = None
+    if has_next_change:
+        members = leader.running.raft.configuration.to_value()
+        cluster.change("1235")
+        cluster.run_until(lambda: behind.members == "1235")
 
     monkeypatch.setattr(type(behind.running), "zmq_raft_members", lambda _: [])
     monkeypatch.setattr(behind.host, "capture_snapshot", lambda on_captured: on_captured(index, b"state"))
     compaction = behind.host.compactor.request(force=True, install=False)
     cluster.run_until(compaction.done)
     assert compaction.result() == index
-    assert sorted(dict(behind.log.snapshot.context.peers)) == list("12345")
+    assert behind.log.snapshot.context.peers == members
 
 
 def test_joint_configuration_stays_unconfirmed() -> None:

@@ -10,8 +10,11 @@ from support.virtual.invariants import Invariants
 from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
 from zmqraft.config.settings import PeerAddress
 from zmqraft.constants import ABSENT, CONFIG_BAD, CONFIG_IN_PROGRESS, EXTENDED_INSTALL_SNAPSHOT
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json, new_request_id
+from zmqraft.protocol.url import with_key
+from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
 
 
@@ -566,6 +569,24 @@ def test_snapshot_uses_configuration_at_its_index(cluster: VirtualCluster, leade
     cluster.start(leader.id)
     cluster.heal()
     check_same(cluster, "123")
+
+
+@pytest.mark.parametrize("is_index_known_early", [True, False])
+def test_restart_drops_applied_configurations_but_remembers_replaced_keys(is_index_known_early: bool) -> None:
+    """The commit loop never drops any, and the check of a retried change relies on the oldest one."""
+    peer = VirtualCluster(2).peers["1"]
+    old_key, new_key = "a" * 64, "b" * 64
+    for index, key in enumerate((old_key, new_key), 1):
+        members = ClusterConfiguration((("1", url_of("1")), ("2", with_key(url_of("2"), key))))
+        peer.applied.append(LogEntry(index, 1, EntryType.CONFIG, new_request_id(), encode_json(members.to_value())))
+    peer.put_log(peer.applied, term=1)
+    if is_index_known_early:
+        engine = Engine(peer.settings, peer.log, peer.persistence, last_applied=2, now=0.0, random=Random(1))
+    else:
+        peer.start()  # An application's state machine reports its index only after the engine exists.
+        engine = peer.running
+    assert [*engine.raft.configurations] == [(2, members)]
+    assert engine._addresses._replaced_keys == {old_key}
 
 
 @pytest.mark.parametrize("seed", range(5))
