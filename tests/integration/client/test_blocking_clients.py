@@ -226,7 +226,7 @@ class TestOptions:
 class InterruptedSocket:
     """A socket whose first ``send`` is interrupted, either before or after it has sent the byte."""
 
-    def __init__(self, inner: socket.socket, sent: bool) -> None:
+    def __init__(self, inner: socket.SocketType, sent: bool) -> None:
         self._inner = inner
         self._sent = sent
         self.interruptions = 0
@@ -260,7 +260,7 @@ def test_client_survives_interrupt_during_wakeup(sent: bool, used: bool) -> None
         client = ZmqRaftClient(peers.urls, secret=SECRET, timeout=LONG_S)
         thread = client._driver
         assert thread._wakeup is not None
-        thread._wakeup.writer = cast(socket.socket, InterruptedSocket(thread._wakeup.writer, sent))
+        thread._wakeup.writer = cast(Any, InterruptedSocket(thread._wakeup.writer, sent))
         with pytest.raises(KeyboardInterrupt):
             call_until_interrupted(thread)
         if used:
@@ -280,6 +280,19 @@ def test_client_of_an_idle_thread_closes_cleanly() -> None:
             pool.submit(ZmqRaftClient, url).result().close()
             gc.collect()
     wait_for(lambda: len(open_descriptors()) <= count, "the release of the descriptors")
+
+
+@pytest.mark.quick
+def test_client_works_after_an_import_with_patched_sockets(tmp_path: Path) -> None:
+    """The package imports lazily, so that can happen in a user's test, for example under pytest-socket."""
+    code = """
+        from unittest.mock import patch
+        with patch("socket.socket"):
+            from zmqraft import ZmqRaftClient
+        ZmqRaftClient("127.0.0.1:1").close()
+    """
+    done = run_python(textwrap.dedent(code), tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("resumes", [True, False])

@@ -247,10 +247,11 @@ class ThreadSignal:
         return wait_in_steps(lambda seconds: self._lock.acquire(timeout=seconds), deadline - time.monotonic())
 
 
-class _SelfClosingSocket(socket.socket):
+class _SelfClosingSocket(socket.SocketType):
     """A socket that is closed without a ResourceWarning when its last reference is dropped.
 
-    The owner's ``__del__`` cannot do that, because the garbage collector may finalize the socket first.
+    The owner's ``__del__`` cannot do that, because the garbage collector may finalize the socket first. The base is not
+    ``socket.socket``, which a user's test may have patched while this module is imported.
     """
 
     def __del__(self) -> None:
