@@ -7,7 +7,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S
 from support.virtual.session_driver import PEERS, TIMEOUT_S, URLS, Driver
 from zmqraft._logging import LOG_QUEUE
-from zmqraft.client.session.leader_search import LeaderSearch
+from zmqraft.client.session.leader_search import PEERS_MAX, LeaderSearch
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.outgoing import Problem
 
@@ -39,6 +39,39 @@ def test_outdated_seed_does_not_hide_the_leader() -> None:
         search.learn(members)
         search.on_response(url, hint := leader_id, is_prompt=True)
     assert [search.next(), search.next()] == [leader[1], None]
+
+
+@pytest.mark.parametrize("is_polled", [False, True], ids=["probed", "polled"])
+def test_only_the_leader_makes_the_client_forget_members(is_polled: bool) -> None:
+    """Member 2 has moved, and then the leader goes away. Seed 3 still reports the old addresses."""
+    moved_url = "tcp://10.0.1.2:8047"
+    members = [["1", URLS["1"]], ["2", moved_url]]
+    driver = Driver.following(peers=[("1", URLS["1"]), ("3", URLS["3"])])
+    driver.update()
+    driver.reply(driver.read_one(b"^"), Protocols.REQUEST_CONFIGURATION, True, "1", members, None)
+    if is_polled:
+        driver.hint(None)
+
+    for _ in range(20):
+        driver.advance(TIMEOUT_S)
+        while driver.session.link.url == URLS["3"]:
+            driver.cluster_info(driver.read()[-1], None)
+        if URLS["3"] in driver.links and driver.session.link.url == moved_url:
+            break
+    else:
+        pytest.fail("the client has forgotten the moved member")
+
+    assert URLS["2"] in driver.session.peer_urls
+    driver.reply(driver.read()[-1], Protocols.REQUEST_CONFIGURATION, True, "2", members, None)
+    assert set(driver.session.peer_urls) == {URLS["1"], URLS["3"], moved_url}
+
+
+def test_reports_without_a_leader_take_bounded_memory() -> None:
+    search = LeaderSearch([(None, URLS["1"])])
+    for port in range(1, 2 * PEERS_MAX):
+        search.learn([("2", url := f"tcp://10.0.0.2:{port}")])
+        assert {URLS["1"], url} <= set(search.urls)
+        assert len(search.urls) <= PEERS_MAX
 
 
 def test_added_spare_is_asked_last() -> None:

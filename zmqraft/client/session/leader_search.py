@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import parse_url, split_key
 
-#: Maximum number of peers accepted from a reply. It bounds the cost of a malicious configuration.
+#: Maximum number of peers accepted from a reply, or kept from earlier ones. It bounds the cost of malicious replies.
 PEERS_MAX = 1000
 #: Maximum number of peers described in an error message.
 _PROBLEMS_MAX = 5
@@ -30,8 +30,9 @@ _BACKOFF_MAX = 4
 class LeaderSearch:
     """The known peers in probe order, and the progress of the current search for the leader.
 
-    The known peers are the seeds, which are permanent, and the members of the last configuration received. Seeds and
-    spares are given as pairs of id (or None) and URL.
+    The known peers are the seeds, which are permanent, and the members that peers have reported. Any peer but the
+    leader may be outdated, so only the leader's report removes members. Seeds and spares are given as pairs of id (or
+    None) and URL.
     """
 
     def __init__(self, seeds: Sequence[tuple[str | None, str]], spares: Iterable[tuple[str, str]] = ()) -> None:
@@ -64,8 +65,6 @@ class LeaderSearch:
         self.is_indirect = False
         #: The leader according to the last response in this search.
         self._leader_id: str | None = None
-        #: For an indirect client: the URL of the reported leader, which is probed only after the seeds.
-        self._deferred_url: str | None = None
         self.learn(peers=())  # There are no members yet, so this fills the tables with the seeds.
 
     @property
@@ -102,7 +101,7 @@ class LeaderSearch:
         return bool(added)
 
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
-        """Replace the known members with the members that a peer has reported, ignoring unusable URLs."""
+        """Add the members that a peer has reported, ignoring unusable URLs."""
         reported = list(peers)[:PEERS_MAX]
         # The reply to every probe lists the members again. Parsing their URLs is slow, so skip it if nothing changed.
         if reported == self._reported:
@@ -117,14 +116,18 @@ class LeaderSearch:
                     member_urls[peer_id] = url
         named_seed_urls = {seed_id: url for seed_id, url in self._seeds if seed_id is not None}
         self._url_by_id = named_seed_urls | member_urls
-        seed_urls = [url for _, url in self._seeds]
-        usable_urls = _unique([*seed_urls, *member_urls.values()])
         # New peers are probed first. Peers that were already known keep their order.
         known_before = set(self._order)
-        known_now = set(usable_urls)
-        added = [url for url in usable_urls if url not in known_before]
-        kept = [url for url in self._order if url in known_now]
-        self._order = added + kept
+        seed_urls = [url for _, url in self._seeds]
+        added = [url for url in _unique([*seed_urls, *member_urls.values()]) if url not in known_before]
+        self._order = added + self._order
+        if len(self._order) > PEERS_MAX:
+            self.forget_former_members()
+
+    def forget_former_members(self) -> None:
+        """Keep only the seeds, and the members of the last call of `learn`."""
+        current = {url for _, url in self._seeds}.union(self._url_by_id.values())
+        self._order = [url for url in self._order if url in current]
 
     def begin(self, suspect: str | None) -> None:
         """Start a search. ``suspect`` is the former leader, which has timed out or stepped down.
@@ -133,7 +136,6 @@ class LeaderSearch:
         """
         self._probed = set()
         self._leader_id = None
-        self._deferred_url = None
         self._responded = {}
         self._foreign = set()
         self._problems = {}
@@ -147,7 +149,6 @@ class LeaderSearch:
         """
         hinted_url = self._url_by_id.get(leader_id) if leader_id is not None else None
         if self.is_indirect and not self.is_seed(hinted_url):
-            self._deferred_url = hinted_url or self._deferred_url
             # Try the seed that has the leader's id, if there is one, and then the other seeds.
             leader_seeds = [url for seed_id, url in self._seeds if leader_id is not None and seed_id == leader_id]
             unskipped_seeds = [url for _, url in self._seeds if url not in self._skipped]
@@ -159,13 +160,6 @@ class LeaderSearch:
         for url in self._order:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
-        # The loop above has normally covered the deferred leader. But a seed with an outdated configuration may have
-        # replaced the members in the meantime, so that the leader is no longer among the known peers.
-        deferred = self._deferred_url
-        self._deferred_url = None
-        if deferred is not None and deferred not in self._probed and deferred not in self._order:
-            self._probed.add(deferred)
-            return deferred
         # If no peer has responded, the network may just be slow, so the next pass waits longer. If any peer has
         # responded, the timeout is long enough, and the silent peers are probably down.
         if self._has_timed_out and not self._has_responses:
