@@ -287,7 +287,7 @@ def test_client_works_after_an_import_with_patched_sockets(tmp_path: Path) -> No
     """The package imports lazily, so that can happen in a user's test, for example under pytest-socket."""
     code = """
         from unittest.mock import patch
-        with patch("socket.socket"):
+        with patch("socket.socket"), patch("socket.SocketType"):
             from zmqraft import ZmqRaftClient
         ZmqRaftClient("127.0.0.1:1").close()
     """

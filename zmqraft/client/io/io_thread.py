@@ -9,6 +9,7 @@ bytecodes. The handler may raise KeyboardInterrupt there, or use the client whil
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import math
 import os
@@ -247,11 +248,11 @@ class ThreadSignal:
         return wait_in_steps(lambda seconds: self._lock.acquire(timeout=seconds), deadline - time.monotonic())
 
 
-class _SelfClosingSocket(socket.SocketType):
+class _SelfClosingSocket(_socket.socket):
     """A socket that is closed without a ResourceWarning when its last reference is dropped.
 
     The owner's ``__del__`` cannot do that, because the garbage collector may finalize the socket first. The base is not
-    ``socket.socket``, which a user's test may have patched while this module is imported.
+    from ``socket``, whose classes a user's test may have patched while this module is imported.
     """
 
     def __del__(self) -> None:
