@@ -125,4 +125,7 @@ def _has_leader(peer: ZmqRaft, peers: dict[str, ZmqRaft]) -> bool:
 
 
 def _awaits_votes(peer: ZmqRaft) -> bool:
-    return peer.state == "candidate" and not peer.engine.raft.in_pre_vote
+    if peer.state != "candidate":
+        return False
+    election = peer.engine.raft.election  # Read it only once, because the peer's thread may end it at any time.
+    return election is not None and not election.is_pre_vote
