@@ -31,8 +31,8 @@ class LeaderSearch:
     """The known peers in probe order, and the progress of the current search for the leader.
 
     The known peers are the seeds, which are permanent, and the members that peers have reported. Any peer but the
-    leader may be outdated, so only the leader's report removes members. Seeds and spares are given as pairs of id (or
-    None) and URL.
+    leader may be outdated, so only the leader's report removes members, unless there are more than `PEERS_MAX`. Seeds
+    and spares are given as pairs of id (or None) and URL.
     """
 
     def __init__(self, seeds: Sequence[tuple[str | None, str]], spares: Iterable[tuple[str, str]] = ()) -> None:
