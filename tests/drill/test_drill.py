@@ -13,6 +13,10 @@ from support.process import PYTHON, Process
 SEQUENCES = {
     "move while one is down": "plain 3 keys / start:d stop:c move:b@a start:c move:abc fill_disks:abc",
     "move two of four": "objects 4 keys snapshots / move:cd@a start:e deploy snapshot:e upgrade recover:e",
+    "ask a removed member after moves": (
+        "machine 5 keys / replace:cg@a scrub@a blackout@a rotate:d@g burst@g snapshot:g@g snapshot:a@g snapshot:g@g "
+        "rotate:e@g remove:e@g replace_disk:b@g standby:c@g scrub@g move:dg@g move:ab@a"
+    ),
     "add a spare after rotations": "plain 3 keys / standby:e rotate:a@b burst rotate:c@b burst add:d@c add:e@a",
     "add a replica after a rotation": "machine 3 keys / start:d rotate:a@b add:d@a scrub",
     "resync a former member": "machine 3 keys / start:d add:d burst remove:d burst resync:d revoke:d",
