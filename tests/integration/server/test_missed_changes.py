@@ -69,6 +69,29 @@ def test_elects_member_whose_addition_was_missed(tmp_path: Path) -> None:
         assert sorted(third.peers) == ["2", "3", "4"]
 
 
+def test_catches_up_after_all_other_members_were_replaced(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    settings = cluster_settings(tmp_path, 5, keys=keys)
+    addresses = settings[0].peers
+    with contextlib.ExitStack() as stack:
+        founders = [stack.enter_context(build_peer(replace(each, peers=addresses[:3]))) for each in settings[:3]]
+        wait_for(lambda: all(peer.last_applied for peer in founders), "the bootstrap")
+        founders[2].close()
+        client = stack.enter_context(
+            ZmqRaftClient([each.url for each in settings], secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S)
+        )
+        for old in (0, 1):
+            new = settings[old + 3]
+            stack.enter_context(build_peer(replace(new, peers=addresses[old : old + 3], router_bind=new.bind_url)))
+            client.request_config_update(None, [(each.id, each.url) for each in addresses[old + 1 : old + 4]])
+            founders[old].close()
+        index = client.request_update(None, b"missed")
+        third = stack.enter_context(build_peer(replace(settings[2], peers=addresses[2:])))
+        wait_for(lambda: third.last_applied >= index, "the update")
+        assert sorted(third.peers) == ["3", "4", "5"]
+
+
 def test_limits_of_peer_role(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     create_key(keys / "promoted", "reader")
