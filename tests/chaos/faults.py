@@ -244,6 +244,8 @@ class FaultInjector:
         self._effect_deadline = 0.0
         #: The peer that is being removed.
         self._leaving: str | None = None
+        #: The peers whose keys every member is known to have.
+        self._known_to_all = set(cluster.members)
         #: FaultInjector that exclude others of the same kind on the same target: (kind, target).
         self._reserved: set[tuple[str, str]] = set()
         self._reserving = threading.Lock()
@@ -610,6 +612,7 @@ class FaultInjector:
         """Change the members but not the peer lists, so a faulty leader could add a removed member again."""
         members = self._cluster.members
         new = [peer_id for peer_id in members if peer_id not in removed] + added
+        self._keep_majority_known(new)
         for peer_id in added:
             self._cluster.configure(peer_id, members)
             self._cluster.begin(peer_id)
@@ -617,6 +620,16 @@ class FaultInjector:
         self._update_members(new)
         self._cluster.members, self._leaving = new, None
         self._record(f"members are {','.join(new)}")
+
+    def _keep_majority_known(self, new_members: list[str]) -> None:
+        """Wait until every member has the keys of a majority of the new members, so that one can tell it the others.
+
+        Otherwise it could need an operator: see "After a missed membership change" in docs/security.md.
+        """
+        if self._cluster.has_keys and 2 * len(self._known_to_all.intersection(new_members)) <= len(new_members):
+            self._cluster.wait_admitted(self._deadline)
+            self._known_to_all = set(self._cluster.members)
+            self._restart_timeout()
 
     def _edit_peer_list(self, fault: Fault, random: Random, end: float) -> None:
         """Add a peer to all peer lists in a rolling restart, and wait until the leader has made it a member."""
