@@ -106,7 +106,12 @@ class ThreadWorker:
                 if isinstance(step, TimedCall):
                     claim = [time.monotonic() + step.timeout]
                     self._claim = claim
-                    outcome = step.function()
+                    try:
+                        outcome = step.function()
+                    except BaseException:
+                        if _take(claim):
+                            raise
+                        return  # The interrupt can arrive anywhere in the call, and so cause any other exception.
                     if not _take(claim):
                         return  # `check` has abandoned this thread, and resumed the generator on a new thread.
                 else:

@@ -105,6 +105,27 @@ def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> N
     wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
 
 
+def test_error_of_an_abandoned_thread_is_dropped(runner: Runner) -> None:
+    """The interrupt can cause another exception, for example if it arrives within `threading.Event.wait`."""
+
+    def fail_late() -> None:
+        runner.block()
+        raise RuntimeError("release unlocked lock")
+
+    runner.worker.check(runner.start_blocking(fail_late, lambda: "next"))
+    assert isinstance(runner.outcome(), Aborted)
+    assert runner.outcome() == "next"
+    runner.unblock()
+    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
+    assert runner.outcomes.empty()
+
+
+def test_error_of_a_running_call_is_reported(runner: Runner) -> None:
+    runner.submit(lambda: 1 / 0)
+    assert isinstance(runner.outcome(), ZeroDivisionError)
+    assert runner.worker.check(1e18) == math.inf
+
+
 TRACED_PROGRAM = """
 import sys, threading, time
 from zmqraft.replicated.leader.worker import ThreadWorker, TimedCall
