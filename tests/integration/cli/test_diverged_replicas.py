@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, run_command
 from support.process import ZMQRAFT, program
 from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient
 
 ROOT = Path(__file__).parents[3]
 _GUIDE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
@@ -49,6 +51,17 @@ def wait_until_settled(cluster: ProcessCluster) -> None:
     wait_for(lambda: problems(cluster) <= expected, "nothing but the alarm")
 
 
+def resync(cluster: ProcessCluster, client: ZmqRaftClient, peer_id: str) -> bool:
+    """Return whether peer 1 was the leader throughout. Otherwise, the peer may have copied a wrong state."""
+    succeed(cluster, TRANSFER)
+    before = client.request_log_info()
+    cluster.stop(peer_id)
+    shutil.rmtree(cluster.data(peer_id))
+    cluster.start(peer_id)
+    wait_until_settled(cluster)
+    return before.leader_id == "1" and client.request_log_info().term == before.term
+
+
 def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         cluster.command = (*ZMQRAFT, "run", "--state-machine", f"{program('drifting_total')}:Total")
@@ -57,8 +70,9 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         client = cluster.client()
         client.apply(b"5")
         succeed(cluster, CHECK)
-        rejected = run(cluster, CLEAR, "--keys", cluster.keys / "writer")
-        assert (rejected.returncode, b"admin" in rejected.stderr) == (1, True)
+        as_writer = ("--keys", cluster.keys / "writer")
+        wait_for(lambda: b"admin" in run(cluster, CLEAR, *as_writer).stderr, "the denial")
+        assert run(cluster, CLEAR, *as_writer).returncode == 1
 
         # A deploy changes only the format of a result.
         restart(cluster, "3", FORMAT="+%d")
@@ -90,7 +104,10 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         cluster.stop("3")
         wait_for(lambda: b"not cleared on 3" in run(cluster, CLEAR).stderr, "a clear under a leader")
         assert run(cluster, CLEAR).returncode == 1
-        assert b"was not compared on 3" in run(cluster, CHECK, "--timeout", "2").stderr or has_alarm(cluster)
+        wait_for(
+            lambda: b"was not compared on 3" in run(cluster, CHECK, "--timeout", "2").stderr or has_alarm(cluster),
+            "an incomplete check",
+        )
         cluster.start("3", env={"FORMAT": "+%d"})
         wait_for(lambda: b"have diverged" in run(cluster, CHECK).stdout, "the failed check")
         succeed(cluster, CLEAR)
@@ -100,12 +117,8 @@ def test_commands_tell_a_false_alarm_from_a_real_one(tmp_path: Path) -> None:
         # The remedy.
         succeed(cluster, TRANSFER)
         succeed(cluster, SNAPSHOT)
-        for peer_id in "23":
-            succeed(cluster, TRANSFER)
-            cluster.stop(peer_id)
-            cluster.data(peer_id).rename(tmp_path / f"old-{peer_id}")
-            cluster.start(peer_id)
-            wait_until_settled(cluster)
+        wait_for(lambda: resync(cluster, client, "2"), "a resync of 2 from 1")
+        wait_for(lambda: resync(cluster, client, "3"), "a resync of 3 from 1")
         # The resynced peer 3 has no alarm of its own, although it could have copied a wrong state.
         _check_backup_warns(cluster, tmp_path / "resynced/suspect.backup")
         restart(cluster, "1")
