@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import logging
 import math
 import sys
 import threading
@@ -24,6 +25,7 @@ from zmqraft._process import stack_of
 from zmqraft.server.host.interface import Wakeup
 
 _T = TypeVar("_T")
+_RLock = type(threading.RLock())
 
 #: The modules whose frames come before the application's frames in a call's stack. Error messages omit them.
 _OUTER_MODULES = ("threading.", "zmqraft.replicated.leader.", "zmqraft.replicated.store.")
@@ -101,27 +103,33 @@ class ThreadWorker:
 
     def _run(self, outcome: object) -> None:
         try:
-            while not self._is_stopped:
-                step = self._steps.send(outcome)
-                if isinstance(step, TimedCall):
-                    claim = [time.monotonic() + step.timeout]
-                    self._claim = claim
-                    try:
-                        outcome = step.function()
-                    except BaseException:
-                        if _take(claim):
-                            raise
-                        return  # The interrupt can arrive anywhere in the call, and so cause any other exception.
-                    if not _take(claim):
-                        return  # `check` has abandoned this thread, and resumed the generator on a new thread.
-                else:
-                    outcome = None
-                    self.wakeup.wait(step - time.monotonic())
-            self._steps.close()
+            try:
+                self._drive(outcome)
+            finally:
+                _release_logging_locks()
         except _Interrupt:
             pass
         except BaseException as error:
             self._on_error(error)
+
+    def _drive(self, outcome: object) -> None:
+        while not self._is_stopped:
+            step = self._steps.send(outcome)
+            if isinstance(step, TimedCall):
+                claim = [time.monotonic() + step.timeout]
+                self._claim = claim
+                try:
+                    outcome = step.function()
+                except Exception:
+                    if _take(claim):
+                        raise
+                    return  # The interrupt can arrive anywhere in the call, and so cause any other exception.
+                if not _take(claim):
+                    return  # `check` has abandoned this thread, and resumed the generator on a new thread.
+            else:
+                outcome = None
+                self.wakeup.wait(step - time.monotonic())
+        self._steps.close()
 
     @property
     def abandoned_count(self) -> int:
@@ -166,6 +174,24 @@ def _interrupt(thread: threading.Thread) -> None:
             # thread has received such an exception. The other thread may be blocked, so this one receives one, too.
             # The spinning resumes if that thread takes the GIL within its blocking call, as after a partial read.
             raise_in(ctypes.c_ulong(threading.get_ident()), exception)
+
+
+def _release_logging_locks() -> None:
+    """Release the locks of `logging` that this thread holds, which would block every other thread that logs.
+
+    Before Python 3.13, `logging` acquires a lock and only then enters a ``try`` block. A thread that has waited for the
+    lock receives its interrupt exactly in between.
+    """
+    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
+    handlers = [handler for logger in loggers if isinstance(logger, logging.Logger) for handler in logger.handlers]
+    handler_locks = [getattr(handler, "lock", None) for handler in [*handlers, logging.lastResort]]
+    # The module's own lock, which `getLogger` takes, has no public name.
+    for lock in [*handler_locks, *vars(logging).copy().values()]:
+        # Only a reentrant lock refuses a thread that does not hold it.
+        if isinstance(lock, _RLock):
+            with contextlib.suppress(RuntimeError):
+                while True:
+                    lock.release()
 
 
 def _application_stack(thread: threading.Thread) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import subprocess
 import sys
@@ -118,6 +119,41 @@ def test_error_of_an_abandoned_thread_is_dropped(runner: Runner) -> None:
     runner.unblock()
     wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
     assert runner.outcomes.empty()
+
+
+@pytest.fixture
+def handlers(monkeypatch: pytest.MonkeyPatch) -> list[logging.Handler]:
+    handlers = [logging.Handler(), logging.Handler()]
+    monkeypatch.setattr(logging.getLogger("application.commands"), "handlers", handlers)
+    return handlers
+
+
+@pytest.mark.parametrize("owner", ["handler", "last resort", "module"])
+def test_abandoned_thread_releases_logging_locks(runner: Runner, handlers: list[logging.Handler], owner: str) -> None:
+    lock = {"handler": handlers[1].lock, "last resort": logging.lastResort.lock, "module": logging._lock}[owner]
+
+    def spin_with_lock() -> None:
+        lock.acquire()
+        lock.acquire()
+        runner.started.set()
+        while True:
+            pass
+
+    runner.worker.check(runner.start_blocking(spin_with_lock))
+    assert isinstance(runner.outcome(), Aborted)
+    assert lock.acquire(timeout=TIMEOUT / 2)
+    lock.release()
+
+
+def test_abandoned_thread_leaves_the_locks_of_other_threads(runner: Runner, handlers: list[logging.Handler]) -> None:
+    reentrant, custom = handlers
+    custom.lock = threading.Lock()
+    # Leaving this block fails if a lock has been released.
+    with reentrant.lock, custom.lock:
+        runner.worker.check(runner.start_blocking(runner.block))
+        assert isinstance(runner.outcome(), Aborted)
+        runner.unblock()
+        wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
 
 
 def test_error_of_a_running_call_is_reported(runner: Runner) -> None:
