@@ -65,28 +65,27 @@ static uint32_t zr_crc_software(uint32_t crc, const unsigned char *data, size_t 
 }
 
 #ifdef ZR_CRC_HARDWARE
-/* A CRC instruction takes up to three cycles, but an independent one can start in each cycle. So long data is split
-   into blocks of three lanes, whose CRCs are computed side by side. This is the size of a lane, in bytes. */
-#define ZR_CRC_LANE 2048
+/* A CRC instruction takes up to three cycles, but independent ones overlap, and some CPUs start several per cycle. So
+   long data is split into blocks of six lanes, whose CRCs are computed side by side. This is a lane's size in bytes. */
+#define ZR_CRC_LANE 1024
 
-/* For each bit of a CRC, the CRC that results if only this bit is set and a lane of zeros follows. */
-static uint32_t zr_crc_shifted_bits[32];
+/* For each byte of a CRC and each value of it, the CRC that results if the rest is 0 and a lane of zeros follows. */
+static uint32_t zr_crc_shifted[4][256];
 
 static void zr_crc_prepare_lanes(void)
 {
   static const unsigned char zeros[ZR_CRC_LANE] = {0};
-  int bit;
-  for (bit = 0; bit < 32; bit++)
-    zr_crc_shifted_bits[bit] = zr_crc_software(1u << bit, zeros, ZR_CRC_LANE);
+  uint32_t byte, value;
+  for (byte = 0; byte < 4; byte++)
+    for (value = 0; value < 256; value++)
+      zr_crc_shifted[byte][value] = zr_crc_software(value << 8 * byte, zeros, ZR_CRC_LANE);
 }
 
 /* Continue `crc` with a lane whose own CRC, starting from 0, is `lane_crc`. This works because a CRC is linear. */
 static uint32_t zr_crc_combine(uint32_t crc, uint32_t lane_crc)
 {
-  int bit;
-  for (bit = 0; bit < 32; bit++)
-    lane_crc ^= zr_crc_shifted_bits[bit] & (0u - (crc >> bit & 1));
-  return lane_crc;
+  return lane_crc ^ zr_crc_shifted[0][crc & 255] ^ zr_crc_shifted[1][crc >> 8 & 255]
+    ^ zr_crc_shifted[2][crc >> 16 & 255] ^ zr_crc_shifted[3][crc >> 24];
 }
 
 static inline uint64_t zr_crc_word(const unsigned char *data)
@@ -98,15 +97,21 @@ static inline uint64_t zr_crc_word(const unsigned char *data)
 
 ZR_CRC_TARGET static uint32_t zr_crc_hardware(uint32_t crc, const unsigned char *data, size_t size)
 {
-  for (; size >= 3 * ZR_CRC_LANE; data += 3 * ZR_CRC_LANE, size -= 3 * ZR_CRC_LANE) {
-    uint32_t first = crc, second = 0, third = 0;
-    size_t offset;
+  for (; size >= 6 * ZR_CRC_LANE; data += 6 * ZR_CRC_LANE, size -= 6 * ZR_CRC_LANE) {
+    uint32_t lanes[6] = {crc};
+    size_t offset, lane;
+    /* Written out, because -O2 would not unroll a loop over the lanes. */
     for (offset = 0; offset < ZR_CRC_LANE; offset += 8) {
-      first = ZR_CRC_8(first, zr_crc_word(data + offset));
-      second = ZR_CRC_8(second, zr_crc_word(data + ZR_CRC_LANE + offset));
-      third = ZR_CRC_8(third, zr_crc_word(data + 2 * ZR_CRC_LANE + offset));
+      lanes[0] = ZR_CRC_8(lanes[0], zr_crc_word(data + 0 * ZR_CRC_LANE + offset));
+      lanes[1] = ZR_CRC_8(lanes[1], zr_crc_word(data + 1 * ZR_CRC_LANE + offset));
+      lanes[2] = ZR_CRC_8(lanes[2], zr_crc_word(data + 2 * ZR_CRC_LANE + offset));
+      lanes[3] = ZR_CRC_8(lanes[3], zr_crc_word(data + 3 * ZR_CRC_LANE + offset));
+      lanes[4] = ZR_CRC_8(lanes[4], zr_crc_word(data + 4 * ZR_CRC_LANE + offset));
+      lanes[5] = ZR_CRC_8(lanes[5], zr_crc_word(data + 5 * ZR_CRC_LANE + offset));
     }
-    crc = zr_crc_combine(zr_crc_combine(first, second), third);
+    crc = lanes[0];
+    for (lane = 1; lane < 6; lane++)
+      crc = zr_crc_combine(crc, lanes[lane]);
   }
   for (; size >= 8; data += 8, size -= 8)
     crc = ZR_CRC_8(crc, zr_crc_word(data));

@@ -45,15 +45,15 @@ def test_known_values(checksums: ModuleType, data: bytes, value: int) -> None:
         assert checksums.crc32c(memoryview(data)[cut:], checksums.crc32c(bytearray(data[:cut]))) == value
 
 
-#: `ZR_CRC_LANE` in checksums.pyx. The hardware CRC processes blocks of three lanes.
-LANE_SIZE = 2048
+#: `ZR_CRC_LANE` in crc32c.h. The hardware CRC processes blocks of six lanes.
+LANE_SIZE = 1024
 
 
 @pytest.mark.parametrize("build", [COMPILED])
 @pytest.mark.parametrize("alignment", range(8))
 def test_compiled_matches_fallback_around_lane_boundaries(checksums: ModuleType, alignment: int) -> None:
     random = Random(alignment)
-    data = memoryview(random.randbytes(alignment + 11 * LANE_SIZE))[alignment:]
+    data = memoryview(random.randbytes(alignment + 20 * LANE_SIZE))[alignment:]
     initial = random.getrandbits(32)
     fallback = build_module("checksums", PURE)
     expected = initial
