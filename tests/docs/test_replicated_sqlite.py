@@ -412,7 +412,7 @@ def test_life_cycle(tmp_path: Path) -> None:
         # Replace c with d.
         peers["c"].close()
         run(*ZMQRAFT, "keys", "new", "cluster/keys/d", "--role", "peer")
-        (url,) = re.findall(r"tcp://\S+key=\w+", start("d", "-b", free_url()).wait_logged("member add"))
+        (url,) = re.findall(r"tcp://\S+key=\w+", start("d", "-b", free_url()).wait_logged("To add it:"))
         run(*ZMQRAFT, "member", "replace", "-c", config, "c", url)
         config.write_text(re.sub(r'id: "c", url: ".*"', f'id: "d", url: "{url}"', config.read_text()))
         wait_healthy()

@@ -156,7 +156,7 @@ def test_add_peer_to_encrypted_cluster(tmp_path: Path) -> None:
     config = tmp_path / "cluster.yaml"
     assert run_command("keys", "new", tmp_path / "keys/b", "--role", "peer").returncode == 0
     with running_peer(config, "a"), running_peer(config, "-b", second, "b") as new:
-        hint = new.wait_logged("member add")
+        hint = new.wait_logged("To add it:")
         assert "b is not a member" in hint
         *_, url = shlex.split(hint)
         change = ("member", "add", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
