@@ -14,6 +14,7 @@ from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_comman
 from support.network.fake_peers import SECRET as FAKE_SECRET
 from support.network.fake_peers import FakePeers, Frames, fake_peers
 from zmqraft.client import ZmqRaftPeerClient
+from zmqraft.constants import PEER_STATUS
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.schema import Protocols
 from zmqraft.testing import LocalCluster
@@ -100,6 +101,16 @@ def test_waits_for_slow_new_member(small: FakePeers, new: FakePeers) -> None:
     result = member(small, "add", "-n", "--timeout", str(WAIT_TIMEOUT_S), f"{new['1'].url}/2")
     assert (result.returncode, result.stderr) == (0, b"zmqraft: dry run: nothing was changed\n")
     assert len(requests) > 3
+
+
+def test_refuses_wrong_id_of_slow_new_member(new: FakePeers) -> None:
+    """The old members are a quorum without it. It responds only once the command checks their availability."""
+    new.is_zmqraft = True
+    new["1"].script[PEER_STATUS] = lambda _: [Protocols.PEER_STATUS.encode_response({"id": "4"})]
+    with fake_peers(3) as peers:
+        new["1"].script[b"^"] = lambda _: [new["1"].cluster_info()] if peers["1"].count(b"%") else []
+        result = member(peers, "add", "-n", "--timeout", str(WAIT_TIMEOUT_S), f"{new['1'].url}/5")
+    assert_fails_in_one_line(result, f"the peer at {new['1'].url} is '4', not '5'")
 
 
 @pytest.mark.parametrize(
