@@ -124,7 +124,8 @@ def test_address_changes(tmp_path: Path) -> None:
             for peer_id in moving:
                 assert run_command("data", "move", "-c", cluster.config, peer_id).returncode == 0
             cluster.start(*moving)
-            assert all(cluster.running[peer_id].has_logged("zmqraft member update") for peer_id in moving)
+            for peer_id in moving:
+                cluster.running[peer_id].wait_logged("zmqraft member update")
             info = run_command("status", "-c", cluster.config)
             assert info.returncode == 0, info
             assert [line[:1] for line in info.stdout.splitlines()] == [b"i", b"1", b"2", b"3"]
