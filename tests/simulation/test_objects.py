@@ -30,6 +30,7 @@ from zmqraft.replicated.messages import (
     decode_response,
     encode_request,
 )
+from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.schema import VersionMismatchError
 
 
@@ -182,6 +183,24 @@ def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     member.resume_from(copy)
     scenario.cluster.run(0.01)
     assert member.replica.state == expected != copy
+
+
+def test_recovery_may_forget_a_lock() -> None:
+    """Seed 687471440: a recovery discarded the renewal of a new holder, and the early expiry counted as a violation."""
+    scenario = Scenario("client")
+    cluster, applications = scenario.cluster, scenario.applications
+    locks = scenario.history.view.instance(LOCKS)
+    with contextlib.closing(applications):
+        cluster.kill(scenario.follower.id)
+        caller = scenario.app.caller
+        lock = LockBase(caller._channel, caller._lock_terms("lock", 60.0, None, "holder"))
+        scenario.run(lock._enter)
+        applications._coordination._leases[lock.id] = lock
+        assert locks.requests
+        scenario.app.process.has_exited = True
+        applications.recover(scenario.follower)
+        cluster.run(1.0)
+        assert (lock.is_held, len(locks.requests)) == (True, 0)
 
 
 def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyPatch) -> None:
