@@ -849,11 +849,12 @@ def test_validation_error_is_bounded(codec: Codec) -> None:
     assert back.__notes__ == ["744 more validation errors were left out"]
 
 
-def test_validation_error_with_malformed_title_is_value_error(codec: Codec) -> None:
+@pytest.mark.parametrize("title", [1, b"Order", "\udc80"], ids=["number", "bytes", "surrogate"])
+def test_validation_error_with_malformed_title_is_value_error(codec: Codec, title: object) -> None:
     # pydantic accepts such a title, and panics when it is shown.
     error, _ = validation_errors(codec, lambda: Order(counts=[-1]))
     parts, defaults = codec.decode(codec.encode_error(error))
-    parts[-1][0] = 1
+    parts[-1][0] = title
     back = codec.decode_error(codec.encode((parts, defaults)))
     assert (type(back), str(back)) == (ValueError, str(error))
 

@@ -215,9 +215,8 @@ def _join_validation_error(
         return text
 
     title = details[0]
-    if type(title) is not str:
-        # pydantic checks this only when the error is shown, and then panics.
-        raise ValueError("malformed title")
+    # This raises unless the title is valid text. pydantic converts it only when the error is shown, and then panics.
+    str.encode(title)
     create = pydantic_core.ValidationError.from_exception_data
     lines: list[Any] = []
     for kind, is_builtin, location, text, given, context in details[1 : _LINES_MAX + 1]:
