@@ -80,7 +80,7 @@ def check(seed: int, workload: Workload) -> None:
     result = run_seed(seed, workload=workload)
     options = "--objects " * workload.has_applications + "--plain " * workload.is_plain
     assert result.violation is None, (
-        f"{result.message}\nthresholds: {draw_thresholds(seed, has_applications=workload.has_applications)}\n"
+        f"{result.message}\nthresholds: {draw_thresholds(seed)}\n"
         f"python -m tests.simulator {options}--seeds 1 --first-seed {seed} --trace trace.txt"
     )
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from simulator import command
-from simulator.run import Workload, needed_thresholds, run_seed
+from simulator.run import OBJECTS, Workload, needed_thresholds, run_seed
 from simulator.thresholds import FILE_SIZE, THRESHOLDS, default_of, draw_thresholds, shrunk
 from support.mutants.patches import changed
 from zmqraft._accel import EXTENSIONS
@@ -60,6 +62,13 @@ def test_commit_loop_keeps_running_near_the_end_of_a_file(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(FileLog, "open_tail", counted)
     assert count_loads(2000) < 2 * count_loads(1 << 20)
+
+
+@pytest.mark.slow
+def test_entries_of_objects_fit_into_a_shrunk_file() -> None:
+    """The entry that describes all classes is larger than this file, unless it is split into fragments."""
+    result = run_seed(3, [], workload=replace(OBJECTS, thresholds={FILE_SIZE: 4000}))
+    assert result.violation is None, result.message
 
 
 @pytest.mark.slow
