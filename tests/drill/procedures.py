@@ -326,16 +326,23 @@ class Operator:
     def roll(self) -> None:
         """Do a rolling restart."""
         for peer_id in sorted(self.cluster.running):
-            self.cluster.restart(peer_id)
+            self.cluster.down(peer_id)
+            self._start_again({peer_id})
 
     @procedure(_always, 0.7)
     def blackout(self) -> None:
         """Kill all peers, and start them again."""
-        ids = sorted(self.cluster.running)
-        for peer_id in ids:
+        ids = set(self.cluster.running)
+        for peer_id in sorted(ids):
             self.cluster.kill(peer_id)
-        self.cluster.up(*ids)
+        self._start_again(ids)
+
+    def _start_again(self, ids: set[str]) -> None:
+        """Start peers that have just run. Only a spare that follows no leader can have missed a move."""
+        self.cluster.up(*sorted(ids - self._outdated))
         self.cluster.wait_ready(*ids)
+        for peer_id in sorted(ids & self._outdated):
+            self._start_on_advice(peer_id)
 
     @procedure(lambda self: self.cluster.running_members)
     def transfer(self, peer_id: str) -> None:

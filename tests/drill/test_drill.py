@@ -17,6 +17,7 @@ SEQUENCES = {
         "machine 5 keys / replace:cg@a scrub@a blackout@a rotate:d@g burst@g snapshot:g@g snapshot:a@g snapshot:g@g "
         "rotate:e@g remove:e@g replace_disk:b@g standby:c@g scrub@g move:dg@g move:ab@a"
     ),
+    "restart a spare after moves": "plain 3 keys / remove:a standby:a move:bc roll move:b move:c blackout",
     "add a spare after rotations": "plain 3 keys / standby:e rotate:a@b burst rotate:c@b burst add:d@c add:e@a",
     "add a replica after a rotation": "machine 3 keys / start:d rotate:a@b add:d@a scrub",
     "resync a former member": "machine 3 keys / start:d add:d burst remove:d burst resync:d revoke:d",
