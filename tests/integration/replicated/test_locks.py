@@ -29,9 +29,9 @@ from zmqraft import (
     LeaseLostError,
     LockTimeoutError,
     Observer,
-    OutcomeUnknownError,
     Peer,
     Replicated,
+    RequestTimeoutError,
     command,
 )
 from zmqraft.cli.keys import create_key
@@ -295,12 +295,12 @@ def test_admin_frees_lock_of_revoked_key(tmp_path: Path) -> None:
         path.write_text("".join(line for line in lines if not line.startswith("writer")))
 
         def is_denied() -> bool:
-            with contextlib.suppress(AccessDeniedError):
-                # The revocation can fall between a slow attempt and its retry. Then only the next call is denied.
-                with contextlib.suppress(OutcomeUnknownError):
-                    locks.apply(Locks.renew, 1)
-                return False
-            return True
+            try:
+                locks.options(timeout=2).apply(Locks.renew, 1)
+            except (AccessDeniedError, RequestTimeoutError) as error:
+                # A client that is searching for the leader times out, because its probe or its handshake is refused.
+                return "was removed" in str(error) or "does not accept the key" in str(error)
+            return False
 
         wait_for(is_denied, "the revocation")
         # The cluster cannot know whether the holder has stopped.
