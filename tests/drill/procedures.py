@@ -338,7 +338,7 @@ class Operator:
         self._start_again(ids)
 
     def _start_again(self, ids: set[str]) -> None:
-        """Start peers that have just run. Only a spare that follows no leader can have missed a move."""
+        """Start peers that were just stopped. Only a spare that follows no leader can have missed a move."""
         self.cluster.up(*sorted(ids - self._outdated))
         self.cluster.wait_ready(*ids)
         for peer_id in sorted(ids & self._outdated):
