@@ -7,11 +7,7 @@ generator on a new one. The simulator drives the same generators in virtual time
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import logging
 import math
-import sys
 import threading
 import time
 import traceback
@@ -22,10 +18,10 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from zmqraft._process import stack_of
+from zmqraft.replicated.leader.interrupt import Interrupt, interrupt
 from zmqraft.server.host.interface import Wakeup
 
 _T = TypeVar("_T")
-_RLock = type(threading.RLock())
 
 #: The modules whose frames come before the application's frames in a call's stack. Error messages omit them.
 _OUTER_MODULES = ("threading.", "zmqraft.replicated.leader.", "zmqraft.replicated.store.")
@@ -76,10 +72,6 @@ class Worker(Protocol):
         """Stop resuming the generator. A running call continues until it returns or is aborted."""
 
 
-class _Interrupt(BaseException):
-    """The exception that is injected into an abandoned thread, to end its call."""
-
-
 class ThreadWorker:
     """A `Worker` with real threads. ``on_error`` receives an exception from the generator."""
 
@@ -103,11 +95,8 @@ class ThreadWorker:
 
     def _run(self, outcome: object) -> None:
         try:
-            try:
-                self._drive(outcome)
-            finally:
-                _release_logging_locks()
-        except _Interrupt:
+            self._drive(outcome)
+        except Interrupt:
             pass
         except BaseException as error:
             self._on_error(error)
@@ -145,8 +134,7 @@ class ThreadWorker:
         deadline = min(claim.copy(), default=math.inf)
         if deadline <= now and _take(claim):
             stack = _application_stack(thread)
-            if thread.is_alive():
-                _interrupt(thread)
+            interrupt(thread)
             self._abandoned.append(thread)
             self._thread = self._start(Aborted(stack))
             deadline = math.inf
@@ -161,37 +149,6 @@ class ThreadWorker:
     def stop(self) -> None:
         self._is_stopped = True
         self.wake()
-
-
-def _interrupt(thread: threading.Thread) -> None:
-    """Raise `_Interrupt` in a thread. That ends a Python loop unless the loop catches it, but not a blocking call."""
-    raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    exception = ctypes.py_object(_Interrupt)
-    with contextlib.suppress(_Interrupt):
-        raise_in(ctypes.c_ulong(thread.ident or 0), exception)
-        if sys.version_info < (3, 12):
-            # Under a debugger or coverage.py, CPython 3.11 now spins in each call of a Python function, until any
-            # thread has received such an exception. The other thread may be blocked, so this one receives one, too.
-            # The spinning resumes if that thread takes the GIL within its blocking call, as after a partial read.
-            raise_in(ctypes.c_ulong(threading.get_ident()), exception)
-
-
-def _release_logging_locks() -> None:
-    """Release the locks of `logging` that this thread holds, which would block every other thread that logs.
-
-    Before Python 3.13, `logging` acquires a lock and only then enters a ``try`` block. A thread that has waited for the
-    lock receives its interrupt exactly in between.
-    """
-    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
-    handlers = [handler for logger in loggers if isinstance(logger, logging.Logger) for handler in logger.handlers]
-    handler_locks = [getattr(handler, "lock", None) for handler in [*handlers, logging.lastResort]]
-    # The module's own lock, which `getLogger` takes, has no public name.
-    for lock in [*handler_locks, *vars(logging).copy().values()]:
-        # Only a reentrant lock refuses a thread that does not hold it.
-        if isinstance(lock, _RLock):
-            with contextlib.suppress(RuntimeError):
-                while True:
-                    lock.release()
 
 
 def _application_stack(thread: threading.Thread) -> str:

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import math
+import multiprocessing
+import os
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Queue, SimpleQueue
 from typing import Any
 
 import pytest
 
 from support.clusters.local_cluster import wait_for
 from support.process import run_program
+from zmqraft._process import stack_of
 from zmqraft.replicated.leader.worker import Aborted, Steps, ThreadWorker, TimedCall
 
 TIMEOUT = 60
@@ -68,6 +74,18 @@ class Runner:
         assert deadline <= time.monotonic() + LIMIT
         return deadline
 
+    def abort(self, function: Callable[[], Any], once_in: str | None = None) -> None:
+        """Run a function, and abort it. ``once_in`` names the function that its thread must have reached."""
+        self.started.clear()
+        deadline = self.start_blocking(function)
+        if once_in is not None:
+            wait_for(lambda: stack_of(self.worker._thread)[-1].f_code.co_name == once_in, "the call to block")
+        self.worker.check(deadline)
+        assert isinstance(self.outcome(), Aborted)
+
+    def wait_for_abandoned_threads(self) -> None:
+        wait_for(lambda: self.worker.check(0) and not self.worker.abandoned_count, "the abandoned thread to end")
+
 
 @pytest.fixture
 def runner() -> Iterator[Runner]:
@@ -95,7 +113,7 @@ def test_endless_loop_is_interrupted(runner: Runner) -> None:
     aborted = runner.outcome()
     assert "in spin" in aborted.stack.splitlines()[0]
     assert runner.outcome() == "next"
-    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
+    runner.wait_for_abandoned_threads()
 
 
 def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> None:
@@ -103,11 +121,11 @@ def test_blocked_thread_is_abandoned_and_its_result_dropped(runner: Runner) -> N
     assert isinstance(runner.outcome(), Aborted)
     assert (runner.outcome(), runner.worker.abandoned_count) == ("next", 1)
     runner.unblock()
-    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
+    runner.wait_for_abandoned_threads()
 
 
 def test_error_of_an_abandoned_thread_is_dropped(runner: Runner) -> None:
-    """The interrupt can cause another exception, for example if it arrives within `threading.Event.wait`."""
+    """The interrupt can cause another exception, for example in a ``finally`` block."""
 
     def fail_late() -> None:
         runner.block()
@@ -117,43 +135,128 @@ def test_error_of_an_abandoned_thread_is_dropped(runner: Runner) -> None:
     assert isinstance(runner.outcome(), Aborted)
     assert runner.outcome() == "next"
     runner.unblock()
-    wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
+    runner.wait_for_abandoned_threads()
     assert runner.outcomes.empty()
 
 
-@pytest.fixture
-def handlers(monkeypatch: pytest.MonkeyPatch) -> list[logging.Handler]:
-    handlers = [logging.Handler(), logging.Handler()]
-    monkeypatch.setattr(logging.getLogger("application.commands"), "handlers", handlers)
-    return handlers
+def is_free(lock: Any) -> bool:
+    if is_acquired := lock.acquire(False):
+        lock.release()
+    return is_acquired
 
 
-@pytest.mark.parametrize("owner", ["handler", "last resort", "module"])
-def test_abandoned_thread_releases_logging_locks(runner: Runner, handlers: list[logging.Handler], owner: str) -> None:
-    lock = {"handler": handlers[1].lock, "last resort": logging.lastResort.lock, "module": logging._lock}[owner]
+def use_queue() -> tuple[Callable[[], object], Any]:
+    queue: Queue[int] = Queue()
+    return lambda: (queue.put(1), queue.get()), queue.mutex
 
-    def spin_with_lock() -> None:
-        lock.acquire()
-        lock.acquire()
-        runner.started.set()
-        while True:
+
+def use_event() -> tuple[Callable[[], object], Any]:
+    event = threading.Event()
+    return event.set, event._cond
+
+
+def use_future() -> tuple[Callable[[], object], Any]:
+    future: Future[None] = Future()
+    return future.done, future._condition
+
+
+def use_handler() -> tuple[Callable[[], object], Any]:
+    handler = logging.StreamHandler(io.StringIO())
+    return partial(handler.handle, logging.makeLogRecord({})), handler.lock
+
+
+def use_log_level() -> tuple[Callable[[], object], Any]:
+    return partial(logging.getLogger("application").setLevel, logging.NOTSET), logging._lock
+
+
+def use_process_lock() -> tuple[Callable[[], object], Any]:
+    lock = multiprocessing.get_context("fork").Lock()
+
+    def use() -> None:
+        with lock:
             pass
 
-    runner.worker.check(runner.start_blocking(spin_with_lock))
-    assert isinstance(runner.outcome(), Aborted)
-    assert lock.acquire(timeout=TIMEOUT / 2)
-    lock.release()
+    return use, lock
 
 
-def test_abandoned_thread_leaves_the_locks_of_other_threads(runner: Runner, handlers: list[logging.Handler]) -> None:
-    reentrant, custom = handlers
-    custom.lock = threading.Lock()
-    # Leaving this block fails if a lock has been released.
-    with reentrant.lock, custom.lock:
-        runner.worker.check(runner.start_blocking(runner.block))
-        assert isinstance(runner.outcome(), Aborted)
-        runner.unblock()
-        wait_for(lambda: runner.worker.check(0) and not runner.worker.abandoned_count, "the abandoned thread to end")
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [use_queue, use_event, use_future, use_handler, use_log_level, use_process_lock])
+def test_aborted_call_leaves_no_lock_held(
+    runner: Runner, make: Callable[[], tuple[Callable[[], object], Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each abort hits a random line. The short switch interval also lets the call move on during the abort."""
+    monkeypatch.setattr("zmqraft.replicated.leader.interrupt._RETRY_INTERVAL", 0)
+
+    def repeat(use: Callable[[], object]) -> None:
+        runner.started.set()
+        while True:
+            use()
+
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(sys.setswitchinterval, sys.getswitchinterval())
+        sys.setswitchinterval(1e-6)
+        for _ in range(30):
+            use, lock = make()
+            runner.abort(partial(repeat, use))
+            runner.wait_for_abandoned_threads()
+            assert is_free(lock)
+
+
+def test_call_that_waits_for_a_lock_gets_to_release_it(runner: Runner) -> None:
+    lock = threading.Lock()
+
+    def spin_with_lock() -> None:
+        runner.started.set()
+        lock.acquire()
+        try:
+            while True:
+                time.sleep(0)
+        finally:
+            lock.release()
+
+    with lock:
+        runner.abort(spin_with_lock, once_in="spin_with_lock")
+        runner.submit(lambda: "next")
+        assert (runner.outcome(), runner.worker.abandoned_count) == ("next", 1)
+    runner.wait_for_abandoned_threads()
+    assert is_free(lock)
+
+
+def test_call_that_waits_for_a_queue_ends_when_it_wakes_up(runner: Runner) -> None:
+    queue: Queue[str] = Queue()
+
+    def consume() -> None:
+        runner.started.set()
+        while True:
+            queue.get()
+
+    runner.abort(consume, once_in="wait")
+    runner.submit(lambda: "next")
+    assert (runner.outcome(), runner.worker.abandoned_count) == ("next", 1)
+    queue.put("item")
+    runner.wait_for_abandoned_threads()
+    assert is_free(queue.mutex)
+
+
+@pytest.mark.parametrize("kind", ["polling", "logging"])
+def test_loop_that_blocks_in_the_standard_library_is_interrupted(runner: Runner, kind: str) -> None:
+    """Such a thread never gives up the GIL in its own code, so no other thread ever finds it there."""
+    event = threading.Event()
+    handler = logging.FileHandler(os.devnull)
+
+    def repeat() -> None:
+        runner.started.set()
+        while not event.is_set():
+            if kind == "polling":
+                event.wait(0.02)
+            else:
+                handler.handle(logging.makeLogRecord({"msg": "text"}))
+
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(handler.close)
+        cleanup.callback(event.set)
+        runner.abort(repeat)
+        runner.wait_for_abandoned_threads()
 
 
 def test_error_of_a_running_call_is_reported(runner: Runner) -> None:
@@ -163,16 +266,15 @@ def test_error_of_a_running_call_is_reported(runner: Runner) -> None:
 
 
 TRACED_PROGRAM = """
-import sys, threading, time
+import queue, sys, threading, time
 from zmqraft.replicated.leader.worker import ThreadWorker, TimedCall
 
 started = threading.Event()
-release = threading.Lock()
-release.acquire()
+release = queue.SimpleQueue()
 
 def block():
     started.set()
-    release.acquire()
+    release.get()
     while True:
         pass
 
@@ -190,7 +292,7 @@ started.wait()
 sys.settrace(trace)
 worker.check(time.monotonic())
 assert worker.abandoned_count == 1
-release.release()
+release.put(None)
 while worker.abandoned_count:
     time.sleep(0.001)
     worker.check(0)
