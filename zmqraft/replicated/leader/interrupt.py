@@ -5,6 +5,10 @@ An exception that another thread injects can arrive at almost any line. Between 
 handler then blocks forever. So the exception is injected only while the thread is at a safe point.
 
 Nothing waits for that. A thread that never reaches such a point stays abandoned, like one that blocks in a system call.
+
+This protects the locks inside the standard library's objects, but not each lock that the application's own code takes.
+From Python 3.13 on, the exception can arrive one call or jump after the safe point, and CPython leaves some jumps of a
+loop outside of the enclosing ``with`` block.
 """
 
 from __future__ import annotations
