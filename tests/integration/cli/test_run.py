@@ -135,15 +135,24 @@ def test_write_failure_exits_1(one: Path, tmp_path: Path, monkeypatch: pytest.Mo
         assert [entry.data for entry in client.request_entries() if entry.is_state] == [b"fits"]
 
 
+def test_full_disk_without_a_size_is_tried_again_after_a_pause(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: mock.Mock(f_bavail=0, f_blocks=0, f_frsize=4096, f_files=0))
+    supervisor = mock.Mock(is_stopping=False, _settings=load_settings(one, id="a"))
+    supervisor._wait.side_effect = [None]
+    assert _Supervisor.wait_for_space(supervisor)
+    assert supervisor._wait.call_count == 1
+
+
 def test_waits_for_free_inodes(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Free bytes alone would restart the peer in a loop."""
     disk = mock.Mock(f_bavail=10**6, f_blocks=10**6, f_frsize=4096, f_files=200, f_favail=0)
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     assert "0 inodes are free" in (DiskSpace(OS_FILE_SYSTEM, "/data").shortage() or "")
     supervisor = mock.Mock(is_stopping=False, _settings=load_settings(one, id="a"))
-    supervisor._wait.side_effect = lambda: disk.configure_mock(f_favail=100)
+    free_inodes = iter([0, 100])
+    supervisor._wait.side_effect = lambda: disk.configure_mock(f_favail=next(free_inodes))
     assert _Supervisor.wait_for_space(supervisor)
-    assert supervisor._wait.call_count == 1
+    assert supervisor._wait.call_count == 2
     disk.configure_mock(f_files=0, f_favail=0)  # A file system without a limit.
     assert DiskSpace(OS_FILE_SYSTEM, "/data").shortage() is None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import errno
+import math
 import os
 from pathlib import Path
 
@@ -301,3 +302,18 @@ def test_each_write_is_charged_to_its_own_disk(monkeypatch: pytest.MonkeyPatch) 
     assert "free at /large," in (log.shortage(950 << 20) or "")
     free_mib["data"] = 1
     assert log.shortage() == "1,024 KiB are free at /data, and 65,536 KiB are needed to accept writes"
+
+
+def test_disk_without_a_size_is_not_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as ramfs, a tmpfs with size=0, and FUSE without a statfs handler."""
+    disk = SimulatedDisk()
+    monkeypatch.setattr(disk, "disk_id", lambda path: path.split("/")[1])
+    monkeypatch.setattr(disk, "free_space", lambda path: (1 << 30, 1 << 40) if path == "/data" else (0, 0))
+    log = FileLog.open("/fuse/log", "/fuse/snap", fs=disk)
+    assert log.shortage(1 << 40) is None
+    assert log.disks.room == math.inf
+    assert min(log.spare_size(), log.snapshot_spare_size()) > 1 << 40
+    unknown = {"diskFree": None, "diskPath": None, "logDiskFree": None, "logDiskSize": None}
+    assert log.disks.status() == unknown
+    log.disks.watch("/data")
+    assert log.disks.status() == unknown | {"diskFree": 1 << 30, "diskPath": "/data"}

@@ -29,6 +29,9 @@ _ROOM_ABOVE_RESERVE: Final = 0.75
 #: The fraction of the reserve that counts as room. Without it, writes would stop just short of the reserve, and never
 #: cause the shortage that makes a peer compact its log or hand over leadership.
 _ROOM_IN_RESERVE: Final = 0.25
+#: The free bytes that are assumed on a disk that reports no size. Not infinity: as a spare size, that means that none
+#: of the peer's disks is short.
+_UNKNOWN_FREE_SIZE: Final = 1 << 60
 
 
 def sync_if_permitted(fs: FileSystem, directory: str) -> None:
@@ -108,7 +111,7 @@ def _reserve(disk_size: int) -> int:
 
 
 class DiskSpace:
-    """Monitors the free space of a disk.
+    """Monitors the free space of a disk. A disk that reports no size never lacks bytes.
 
     Args:
         fs: The file system to query.
@@ -148,9 +151,8 @@ class DiskSpace:
         required_inodes = int(_RESERVE_INODES * factor)
         self._is_low = free < required or inodes < required_inodes
         if not self._is_low:
-            self.room = _ROOM_ABOVE_RESERVE * (free - reserve - snapshot_size) + _ROOM_IN_RESERVE * reserve
-            # Some network file systems report no size at all.
-            self.room = self.room or math.inf
+            room = _ROOM_ABOVE_RESERVE * (free - reserve - snapshot_size) + _ROOM_IN_RESERVE * reserve
+            self.room = room if size else math.inf
             return None
         self.room = 0
         if inodes < required_inodes:
@@ -174,6 +176,8 @@ class DiskSpace:
     def _measure(self) -> tuple[int, int, float]:
         """Return the free bytes, the size in bytes, and the free inodes."""
         free, size = self._fs.free_space(self.path)
+        if size == 0:
+            free = _UNKNOWN_FREE_SIZE
         inodes = self._fs.free_inodes(self.path)
         return free, size, math.inf if inodes is None else inodes
 
@@ -210,10 +214,14 @@ class Disks:
         return min(disk.room for disk in self._spaces.values())
 
     def status(self) -> dict[str, object]:
-        """Return the fields of a peer's status that describe the fullest disk, and the disk of the log."""
-        sizes = {disk.path: self.fs.free_space(disk.path) for disk in self._spaces.values()}
-        free, path = min((free, path) for path, (free, _) in sizes.items())
-        log_free, log_size = sizes[self.of_log.path]
+        """Return the fields of a peer's status that describe the fullest disk, and the disk of the log.
+
+        A disk that reports no size is left out, so each field may be None.
+        """
+        reported = {disk.path: self.fs.free_space(disk.path) for disk in self._spaces.values()}
+        sizes = {path: (free, size) for path, (free, size) in reported.items() if size}
+        free, path = min(((free, path) for path, (free, _) in sizes.items()), default=(None, None))
+        log_free, log_size = sizes.get(self.of_log.path, (None, None))
         return {"diskFree": free, "diskPath": path, "logDiskFree": log_free, "logDiskSize": log_size}
 
 

@@ -131,7 +131,7 @@ class FileSystem(ABC):
 
     @abstractmethod
     def free_space(self, path: str) -> tuple[int, int]:
-        """Return ``(free, total)`` in bytes for the disk that holds ``path``."""
+        """Return ``(free, total)`` in bytes for the disk that holds ``path``. The total is 0 if it is unknown."""
 
     def disk_id(self, path: str) -> Hashable:
         """Return a value that is equal for paths that share their free space."""
