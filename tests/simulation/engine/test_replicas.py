@@ -19,6 +19,7 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.server.engine.clients import backpressure, feeds
 from zmqraft.server.engine.peers.catch_up import DIVERGED
 from zmqraft.server.engine.peers.polling import AdmissionRecord, Poller
+from zmqraft.storage import SnapshotFile
 
 #: More than a write and its push take, but less than the interval between rounds, in seconds.
 AT_ONCE = 0.01
@@ -607,3 +608,23 @@ class TestMembership:
         assert replica.running.raft.is_admitted
         cluster.run(0.5)
         assert (replica.role, replica.data) == ("follower", [b"first"])
+
+
+def test_new_replica_does_not_read_the_request_ids_of_its_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take 20 MiB by default. The replica needs only the members, in every iteration."""
+    cluster = with_spares(peer_type=FilePeer)
+    cluster.start(*"123")
+    index = cluster.commit(b"first")
+    cluster.run(0.5)
+    for peer in cluster.alive:
+        peer.compact(index)
+    cluster.start("4")
+    replica = cluster.peers["4"]
+    await_data(cluster, replica, b"first", 5.0)
+    assert replica.log.snapshot.index == index
+    readers: list[SnapshotFile] = []
+    read_context = SnapshotFile.context.fget
+    monkeypatch.setattr(SnapshotFile, "context", property(lambda self: readers.append(self) or read_context(self)))
+    cluster.commit(b"second")
+    await_data(cluster, replica, b"second", 5.0)
+    assert readers == []

@@ -221,8 +221,8 @@ SERVER = (
             changed(
                 startup,
                 "recover_configurations",
-                "context = log.snapshot.context\n",
-                "context = log.snapshot.context\n"
+                "context = log.snapshot.context_without_ids\n",
+                "context = log.snapshot.context_without_ids\n"
                 "    if (persistence.peers_index or 0) > log.last_index:\n"
                 "        raise CorruptionError('config not appended to the log')\n",
             ),

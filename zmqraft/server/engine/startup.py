@@ -93,7 +93,7 @@ def check_last_applied(log: LogBase, last_applied: int) -> None:
 def is_configuration_known(log: LogBase) -> bool:
     """Return False if the snapshot was installed without a configuration, and the log contains none either."""
     has_entry = any(index >= log.first_index for index in log.config_indexes())
-    return has_entry or not _is_unknown(log.snapshot.context)
+    return has_entry or not _is_unknown(log.snapshot.context_without_ids)
 
 
 def _is_unknown(context: SnapshotContext) -> bool:
@@ -115,7 +115,7 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
                 configurations += configurations_of(batch)
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
-    context = log.snapshot.context
+    context = log.snapshot.context_without_ids
     if settings.local:
         # A local peer is the only member. Its stored address may be outdated, and no other peer has to agree on a new
         # one. So the settings replace each stored configuration that has the same ids.

@@ -62,9 +62,13 @@ def padding_size(length: int) -> int:
 
 def encode_segment(token: bytes, data: bytes | memoryview = b"") -> bytes:
     """Encode one segment, including its padding."""
-    head = _HEAD.pack(token, len(data))
-    padding = bytes(padding_size(len(data)))
-    return b"".join((head, data, padding))
+    return b"".join(segment_parts(token, bytes(data)))
+
+
+def segment_parts(token: bytes, *data: bytes) -> list[bytes]:
+    """Return a segment in parts, without a copy of the parts of its data."""
+    length = sum(map(len, data))
+    return [_HEAD.pack(token, length), *data, bytes(padding_size(length))]
 
 
 def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: bytes) -> dict[bytes, Segment]:
