@@ -19,6 +19,7 @@ def policy_of(applied: int, waiting_index: int = 0, **engine_state: Any) -> Comp
     log = Mock(last_index=applied, prune_index=0, snapshot=Mock(index=0, size=0), request_index=Mock(packed_size=0))
     log.size_between = lambda first, last: last - first + 1
     log.shortage.return_value = None
+    log.snapshot_spare_size.return_value = math.inf
     engine = Mock(log=log, last_applied=applied, is_exclusive=False, is_receiving_snapshot=False)
     engine.disk.snapshot_spare_size = math.inf
     engine.settings.id = "a"
