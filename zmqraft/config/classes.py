@@ -9,6 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TypeVar
 
+from zmqraft._user_files import expand_path
 from zmqraft.errors import ConfigurationError
 
 _T = TypeVar("_T")
@@ -46,7 +47,7 @@ def load_attribute(name: str) -> object:
 
 
 def _load_file(path: str) -> ModuleType:
-    spec = importlib.util.spec_from_file_location(Path(path).stem, path)
+    spec = importlib.util.spec_from_file_location(Path(path).stem, expand_path(path))
     if spec is None or spec.loader is None:
         raise ImportError(f"{path} is not a Python file")
     module = importlib.util.module_from_spec(spec)

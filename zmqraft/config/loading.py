@@ -15,6 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from zmqraft._user_files import expand_path, read_text
 from zmqraft.config.settings import ClientSettings, PeerAddress, Settings, read_peers, settings_for_clients
 from zmqraft.errors import ConfigurationError
 
@@ -164,11 +165,8 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     suffix = Path(path).suffix.lower()
     if suffix not in _PARSERS:
         raise ConfigurationError(f"{path}: the file name must end in {', '.join(_PARSERS)}")
-    try:
-        source = Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else f"not UTF-8 at byte {error.start}"
-        raise ConfigurationError(f"{path}: {reason}") from None
+    file = expand_path(path)
+    source = read_text(file)
     try:
         document = _PARSERS[suffix](source)
     except (ValueError, RecursionError) as error:
@@ -180,9 +178,9 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     if not isinstance(section, Mapping):
         raise ConfigurationError(f"{path}: {namespace}: must be a table of settings, not {type(section).__name__}")
     keys = section.get("keys")
-    if isinstance(keys, str):
+    if isinstance(keys, str) and not keys.startswith("~"):
         # Resolve against the file's directory, so that the working directory does not matter.
-        section = {**section, "keys": str(Path(path).parent / keys)}
+        section = {**section, "keys": str(expand_path(os.path.join(file.parent, keys)))}
     return section
 
 

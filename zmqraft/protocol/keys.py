@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.utils import z85
 
+from zmqraft._user_files import expand_path, read_text
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import NO_KEY, split_key
 
@@ -74,14 +75,15 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
         ConfigurationError: The file is unreadable, or a line is malformed.
     """
     try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = f"{error.strerror}" if isinstance(error, OSError) else "not a text file"
-        if isinstance(error, FileNotFoundError):
-            reason += "; copy the file here, or create a key (see zmqraft keys new --help)"
-        elif isinstance(error, PermissionError):
-            reason += "; the file and its directory must belong to the user who runs this process"
-        raise ConfigurationError(f"{path}: {reason}") from None
+        lines = read_text(path).splitlines()
+    except ConfigurationError as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            remedy = "copy the file here, or create a key (see zmqraft keys new --help)"
+        elif isinstance(error.__cause__, PermissionError):
+            remedy = "the file and its directory must belong to the user who runs this process"
+        else:
+            raise
+        raise ConfigurationError(f"{error}; {remedy}") from None
     for number, line in enumerate(lines, 1):
         content, _, _comment = line.partition("#")
         words = content.split(maxsplit=2)
@@ -166,7 +168,7 @@ class Keys:
     """
 
     def __init__(self, path: str | Path) -> None:
-        self.path = Path(path).absolute()
+        self.path = expand_path(path).absolute()
         check_private(self.path)
         secrets = [line.key for line in read_key_file(self.path) if line.kind == _SECRET]
         if len(secrets) != 1:

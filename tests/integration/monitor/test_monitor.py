@@ -290,6 +290,16 @@ def test_ipv6_wildcard_accepts_ipv4() -> None:
             assert get(f"http://{host}:{settings.port}/")[0] == 200, host
 
 
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this kernel has no IPv6")
+@pytest.mark.parametrize("host", ["[::1]", "::1"])
+def test_serves_at_ipv6_url(host: str) -> None:
+    (port,) = free_ports(1)
+    url = f"http://[::1]:{port}"
+    for settings in (WebMonitorSettings(host=host, port=port), WebMonitorSettings().with_url(url)):
+        with serving(settings, PeerHealth):
+            assert (settings.url, get(url)[0]) == (url, 200)
+
+
 def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
     purses, peers = [Purse(), Purse()], {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     with (

@@ -162,8 +162,8 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
 
 
 def _listen(host: str, port: int) -> socket.socket:
-    candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    candidates = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, _, _, _, address = candidates[0]
     # As in Node.js, "::" also accepts IPv4. zmq-raft's default configuration relies on that.
     is_dual_stack = address[0] == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server((str(address[0]), port), family=family, dualstack_ipv6=is_dual_stack)
+    return socket.create_server(address, family=family, dualstack_ipv6=is_dual_stack)

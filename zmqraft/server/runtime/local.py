@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
+from zmqraft._user_files import expand_path
 from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings, read_config_file
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
@@ -44,12 +45,12 @@ def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bo
         ConfigurationError: The directory is unusable or in use in another container, or it or the environment belongs
             to a real cluster.
     """
-    directory = Path(data_dir).expanduser().resolve()
+    directory = expand_path(Path(data_dir)).resolve()
     path = directory / _FILE_NAME
     for name in _CLUSTER_VARIABLES:
         # ZMQRAFT_CONFIG may name this very file, for the `zmqraft` command.
         value = os.environ.get(name)
-        if value and os.path.realpath(value) != str(path):
+        if value and os.path.realpath(os.path.expanduser(value)) != str(path):
             raise ConfigurationError(
                 f"local() is for development, but {name} configures a real cluster; use from_env(), or for Django "
                 "and rate limits, the location 'env'"

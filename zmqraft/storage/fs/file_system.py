@@ -17,6 +17,7 @@ from collections.abc import Hashable, Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
+from zmqraft._user_files import data_path
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
 from zmqraft.protocol.connections import check_platform, with_descriptor
 
@@ -280,7 +281,7 @@ class OsFileSystem(FileSystem):
         self._locks: set[int] = set()
 
     def absolute(self, path: str | PurePath) -> str:
-        return str(Path(path).absolute())
+        return str(data_path(path))
 
     def resolve(self, path: str | PurePath) -> str:
         path = self.absolute(path)

@@ -233,7 +233,7 @@ class FileLog(IndexedLog):
             )
         # Opening runs crash recovery, which would destroy the in-flight entries of a running peer.
         # A peer locks its data directory, and a log that is elsewhere.
-        if any(map(fs.is_locked_by_another, (str(PurePath(path).parent), f"{fs.resolve(path)}.lock"))):
+        if any(map(fs.is_locked_by_another, (str(PurePath(fs.absolute(path)).parent), f"{fs.resolve(path)}.lock"))):
             raise ConfigurationError(f"the log {path} is in use by another process; stop it, or open a copy")
         directory = LogDirectory(fs, fs.resolve(path))
         snapshots = LogSnapshots(fs, snapshot_path, old_snapshots_max)
