@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 
 import click
 
-from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, standard_input
 from zmqraft.cli.output import Output, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import CommandError, RequestError, shown
@@ -80,7 +79,7 @@ def check(address: ClusterAddress, data: str) -> int:
 
     Exits with 0 only if every member has returned the same checksum, and none has an alarm.
     """
-    content = sys.stdin.buffer.read() if data == "-" else os.fsencode(data)
+    content = standard_input("DATA").read() if data == "-" else os.fsencode(data)
     request_id = new_request_id()
     with ZmqRaftClient(address.urls, timeout=address.timeout, **address.client_options) as client:
         try:

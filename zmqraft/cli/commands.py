@@ -76,8 +76,15 @@ def run_command(arguments: Sequence[str] | None) -> int:
     """Run a command and return its exit status. Errors are printed as one line on standard error."""
     stdout = sys.stdout
     try:
-        # ``zmqraft console`` gets this function as ``ctx.obj``, and calls it for each line of input.
-        status = zmqraft_group.main(arguments, prog_name="zmqraft", standalone_mode=False, obj=run_command)
+        status = zmqraft_group.main(
+            arguments,
+            prog_name="zmqraft",
+            standalone_mode=False,
+            # click would expand variables and wildcards in keys and values, even in quoted ones.
+            windows_expand_args=False,
+            # ``zmqraft console`` gets this function as ``ctx.obj``, and calls it for each line of input.
+            obj=run_command,
+        )
         if sys.stdout is not None:
             Output().flush()
         return status if isinstance(status, int) else 0

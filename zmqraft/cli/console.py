@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import io
 import os
+import re
 import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import click
 
-from zmqraft.cli.options import CONSOLE_NAMESPACE, ClusterAddress, cluster_options
+from zmqraft._user_files import TEXT_ENCODING, expand_path
+from zmqraft.cli.options import CONSOLE_NAMESPACE, IS_IN_SCRIPT, ClusterAddress, cluster_options
+from zmqraft.cli.output import print_error
+
+_QUOTED = r"""(?:'[^']*'|"(?:\\.|[^"\\])*")"""
+#: A word as it was typed, with its quotes and backslashes.
+_WORD = re.compile(rf"(?:{_QUOTED}|\\.|[^ \t\r\n])+")
+#: Text without quotes, in which a backslash only escapes a space or a quote.
+_BARE = r"""(?:[^'"\\]|\\[ '"])*"""
+#: A word whose quotes and backslashes are clearly syntax: it is bare, or it is quoted from its start or from an "=".
+_CLEAR_WORD = re.compile(rf"""{_BARE}|(?:{_BARE}=)?(?:{_QUOTED}|\\['"])+""")
 
 
 @click.command()
@@ -24,7 +35,10 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
     Commands such as 'status' or 'kv get KEY' use the connection options given here. Type 'help' for a list, and 'quit'
     or Ctrl-D to exit. Ctrl-C interrupts the current command.
 
-    Commands can also be piped in. The exit status is then 1 if any of them fails, and Ctrl-C skips the rest.
+    Put an argument in quotes if it has spaces, quotes or backslashes. Nothing is expanded, except ~ in a path. A #
+    starts a comment only at the start of a line, or as a word of its own.
+
+    Commands can also be piped in, as UTF-8. The exit status is then 1 if any of them fails, and Ctrl-C skips the rest.
     """
     # `zmqraft.cli.commands.run_command` passes itself in the context.
     run_command: Callable[[Sequence[str]], int] = ctx.obj
@@ -42,10 +56,42 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
         os.environ["ZMQRAFT_KEYS"] = cluster.keys
     os.environ["ZMQRAFT_TIMEOUT"] = str(cluster.timeout)
     group = ctx.find_root().command
-    is_terminal = sys.stdin.isatty()
+    if not sys.stdin.isatty():
+        return _run_script(run_command)
     names = group.list_commands(ctx) if isinstance(group, click.Group) else []
-    lines = prompted_lines(names) if is_terminal else sys.stdin
-    return _run_lines(lines, run_command, is_terminal)
+    return _run_lines(prompted_lines(names), run_command, is_terminal=True)
+
+
+def _run_script(run_command: Callable[[Sequence[str]], int]) -> int:
+    """Run the commands in standard input, and return the console's exit status."""
+    assert isinstance(sys.stdin, io.TextIOWrapper)
+    if IS_IN_SCRIPT.get():
+        raise click.ClickException("the console is already running")
+    sys.stdin.reconfigure(encoding=TEXT_ENCODING, errors="strict")
+    token = IS_IN_SCRIPT.set(True)
+    try:
+        return _run_lines(sys.stdin, run_command, is_terminal=False)
+    except UnicodeDecodeError:
+        raise click.ClickException("standard input is not UTF-8; save the commands as UTF-8") from None
+    finally:
+        IS_IN_SCRIPT.reset(token)
+
+
+def _split(line: str) -> list[str]:
+    r"""Split a line into arguments. Raises ValueError where a shell would drop data, as in ``C:\tmp`` or ``["a"]``."""
+    if line.lstrip().startswith("#"):
+        return []
+    arguments = []
+    for word in _WORD.findall(line):
+        if word == "#":
+            break
+        if not _CLEAR_WORD.fullmatch(word):
+            raise ValueError(
+                f"unclear quote or backslash in {word}; put the whole argument in quotes. To pass exactly these "
+                f"characters, write {shlex.quote(word)}"
+            )
+        arguments += shlex.split(word)
+    return arguments
 
 
 def _run_lines(lines: Iterable[str], run_command: Callable[[Sequence[str]], int], is_terminal: bool) -> int:
@@ -53,7 +99,7 @@ def _run_lines(lines: Iterable[str], run_command: Callable[[Sequence[str]], int]
     has_failed = False
     for line in lines:
         try:
-            words = shlex.split(line, comments=True)
+            words = _split(line)
             if words == ["quit"]:
                 break
             if words == ["help"]:
@@ -63,8 +109,8 @@ def _run_lines(lines: Iterable[str], run_command: Callable[[Sequence[str]], int]
                 return status
             if status != 0:
                 has_failed = True
-        except ValueError as error:  # unbalanced quotes
-            click.echo(f"zmqraft: {error}", err=True)
+        except ValueError as error:
+            print_error(f"zmqraft: {error}")
             has_failed = True
         except KeyboardInterrupt:
             if not is_terminal:
@@ -80,8 +126,8 @@ def prompted_lines(names: Sequence[str], **settings: Any) -> Iterator[str]:
         from prompt_toolkit.history import FileHistory
     except ModuleNotFoundError:
         raise click.ClickException("prompt_toolkit is not installed; run: pip install 'zmqraft[console]'") from None
-    state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    directory = Path(state_home) / "zmqraft"
+    state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+    directory = expand_path(state_home) / "zmqraft"
     directory.mkdir(parents=True, exist_ok=True)
     history = FileHistory(str(directory / "console_history"))
     session: PromptSession[str] = PromptSession(completer=WordCompleter([*names]), history=history, **settings)

@@ -26,6 +26,7 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 
+from zmqraft.cli.options import UserPath
 from zmqraft.cli.output import describe_version, is_terminal, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.config.settings import WebMonitorSettings
@@ -64,7 +65,7 @@ _Result = TypeVar("_Result")
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=False)
+@click.argument("file", type=UserPath(exists=True, dir_okay=False, path_type=Path), required=False)
 @click.option("--keep", is_flag=True, help="Keep the peers' data, and print its path.")
 @click.option("--json", "as_json", is_flag=True, help="Print only the results, as a JSON object.")
 @click.option("--dashboard", is_flag=True, help="Instead, keep a key-value store busy, and serve its dashboard.")

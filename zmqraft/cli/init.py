@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from zmqraft.cli.keys import create_directory, create_file, create_key
-from zmqraft.cli.options import INIT_FILE_NAME
+from zmqraft.cli.options import INIT_FILE_NAME, UserPath
 from zmqraft.cli.output import notice
 from zmqraft.config.settings import CLIENT_KEY
 from zmqraft.errors import ConfigurationError
@@ -40,7 +40,7 @@ _PORT = click.IntRange(1, 65535)
 
 
 @click.command()
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=UserPath(path_type=Path))
 @click.argument("addresses", metavar="[ID=]HOST:PORT...", nargs=-1, required=True)
 @click.option(
     "--spare",
@@ -51,7 +51,7 @@ _PORT = click.IntRange(1, 65535)
 )
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="DIR",
     help="Where the peers store their data.  [default: DIRECTORY/data]",
 )

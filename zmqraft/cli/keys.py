@@ -7,6 +7,8 @@ from pathlib import Path
 
 import click
 
+from zmqraft._user_files import read_text
+from zmqraft.cli.options import UserPath
 from zmqraft.cli.output import Output, notice
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, new_secret_key, public_key_of, read_authorized_keys
@@ -30,7 +32,7 @@ def keys() -> None:
 
 
 @keys.command()
-@click.argument("path", type=click.Path(path_type=Path))
+@click.argument("path", type=UserPath(path_type=Path))
 @click.option("--role", type=click.Choice(_ROLES), default="writer", show_default=True, help="Role of the key.")
 def new(path: Path, role: str) -> None:
     """Create a key file.
@@ -46,7 +48,7 @@ def new(path: Path, role: str) -> None:
 
 
 @keys.command()
-@click.argument("path", type=click.Path(path_type=Path))
+@click.argument("path", type=UserPath(path_type=Path))
 @click.option("--role", type=click.Choice(_REPLICA_ROLES), default="reader", show_default=True, help="Role of the key.")
 def authorize(path: Path, role: str) -> None:
     """Let a spare run as a read replica.
@@ -57,6 +59,7 @@ def authorize(path: Path, role: str) -> None:
     Example: zmqraft keys authorize cluster/keys/d
     """
     public = Keys(path).public
+    _check_authorizable(path)
     authorized = path.with_name(AUTHORIZED_NAME)
     # Peers refuse a file that lists a key twice.
     if (old_role := authorized_role(authorized, public)) is not None:
@@ -68,7 +71,7 @@ def authorize(path: Path, role: str) -> None:
 
 
 @keys.command()
-@click.argument("path", type=click.Path(path_type=Path))
+@click.argument("path", type=UserPath(path_type=Path))
 def public(path: Path) -> None:
     """Print the public key of a key file."""
     Output().line(Keys(path).public)
@@ -76,6 +79,8 @@ def public(path: Path) -> None:
 
 def create_key(path: Path, role: str) -> str:
     """Create a key file and return its public key. Client keys are also added to ``authorized_keys``."""
+    if role != "peer":
+        _check_authorizable(path)
     create_directory(path.parent, 0o700)
     secret = new_secret_key()
     public = public_key_of(secret)
@@ -99,16 +104,24 @@ def authorized_role(authorized: Path, public: str) -> str | None:
     return role.name.lower()
 
 
+def _check_authorizable(path: Path) -> None:
+    """Raise ConfigurationError if the key file at ``path`` could not be added to ``authorized_keys``."""
+    if "#" in path.name:
+        raise ConfigurationError(f"{AUTHORIZED_NAME} would cut the name {path.name!r} at the #; choose another name")
+    authorized = path.with_name(AUTHORIZED_NAME)
+    if authorized.exists():
+        read_text(authorized)
+
+
 def _append_authorized(path: Path, public: str, role: str) -> None:
     """Add the public key of the key file at ``path`` to ``authorized_keys``."""
     authorized = path.with_name(AUTHORIZED_NAME)
     if not authorized.exists():
         create_file(authorized, _AUTHORIZED_HEADER, 0o644)
         inherit_owner(str(authorized))
-    with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
-        file.seek(0)
+    with open(authorized, "a", encoding="utf-8", opener=open_guarded) as file:
         # Start on a new line, because some editors omit the final newline.
-        if not file.read().endswith("\n"):
+        if not read_text(authorized).endswith("\n"):
             file.write("\n")
         file.write(f"{role} {public} {path.name}\n")
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
 
-from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options, standard_input
 from zmqraft.cli.output import Output, encode_data, to_json
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.config.settings import Settings
@@ -69,7 +68,8 @@ def run(settings: Settings) -> int:
 def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
     """Print the value of KEY.
 
-    Exits with 1 if KEY does not exist.
+    A file or a pipe gets exactly the stored text or bytes, without an added newline. Any other value is printed as a
+    line of JSON. Exits with 1 if KEY does not exist.
     """
     with _client(cluster, path) as client:
         value, revision = client.query(KeyValue.get_with_revision, key)
@@ -78,6 +78,8 @@ def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
     output = Output()
     if as_json:
         output.json({"key": key, "revision": revision, **_json_fields(value)})
+    elif isinstance(value, str | bytes):
+        output.value(_as_bytes(value))
     else:
         output.line(_as_bytes(value))
     return 0
@@ -106,7 +108,7 @@ def put(
 
     Prints the new revision. Exits with 1 if --revision does not match.
     """
-    data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
+    data = standard_input("VALUE").read() if value is None else os.fsencode(value)
     with _client(cluster, path, idempotency_key) as client:
         new_revision = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
     if not new_revision:  # 0 means that the key does not have the expected revision.

@@ -77,6 +77,13 @@ class Output:
             data = escape_controls(data).encode("utf-8", "surrogateescape")
         self.write(data if data.endswith(b"\n") else data + b"\n")
 
+    def value(self, data: bytes) -> None:
+        """Write a command's only result: unchanged to a pipe or file, and as a line to a terminal."""
+        if self._is_terminal:
+            self.line(data)
+        else:
+            self.write(data)
+
     def json(self, record: Mapping[str, Any]) -> None:
         """Write one line of JSON, in the form of `portable`."""
         self.line(to_json(portable(record)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +13,8 @@ from unittest import mock
 import pytest
 
 from support.clusters.local_cluster import SECRET, WITH_SECRET
-from support.command import run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
+from zmqraft import Client, KeyValue, Peer
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
 from zmqraft.testing import LocalCluster
@@ -36,6 +38,61 @@ def test_piped_commands() -> None:
         result = run_command("console", *options, input=f"'\nnever\nlog read --from {index}\n".encode())
         assert (result.stdout, result.returncode) == (b"two  words\n", 1)
         assert len(result.stderr.splitlines()) == 2
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Client, Path]]:
+    """A client of a peer with a `KeyValue`, and their configuration file."""
+    directory = tmp_path_factory.mktemp("store")
+    with Peer.local(KeyValue(), directory), Client.local(directory, timeout=WAIT_TIMEOUT_S) as client:
+        yield client, directory / "zmqraft.json"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("typed", "value"),
+    [
+        ("user#42", "user#42"),
+        ("#ff0000", "#ff0000"),
+        ("'a # b' # it's a comment", "a # b"),
+        (r"a\ #", "a #"),
+        ("''", ""),
+        (r"'C:\new\\x'", r"C:\new\\x"),
+        (r'"C:\new \"x\""', r'C:\new "x"'),
+        (r"'it'\''s'", "it's"),
+        ("""'{"a": 1}'""", '{"a": 1}'),
+        ("--ttl='600' ~/$HOME*", "~/$HOME*"),
+        ("é\N{NO-BREAK SPACE}x\r", "é\N{NO-BREAK SPACE}x"),
+    ],
+)
+def test_arguments_arrive_unchanged(store: tuple[Client, Path], typed: str, value: str) -> None:
+    client, config = store
+    printed("console", "-c", config, input=f"#a comment\nkv put key {typed}\n".encode())
+    assert client.query(KeyValue.get, "key") == value
+
+
+@pytest.mark.parametrize("typed", [r"C:\new", r"\\host", "\\", '{"a":1}', "rock'n'roll", "O'Brien"])
+def test_refuses_word_that_would_lose_characters(store: tuple[Client, Path], typed: str) -> None:
+    client, config = store
+    result = run_command("console", "-c", config, input=f"kv put refused {typed}\n".encode())
+    assert_fails_in_one_line(result, typed, "in quotes")
+    assert client.query(KeyValue.get, "refused") is None
+
+
+@pytest.mark.parametrize("line", ["kv put unset", "log append", "alarm check -"])
+def test_command_does_not_read_script_as_data(store: tuple[Client, Path], line: str) -> None:
+    client, config = store
+    result = run_command("console", "-c", config, input=f"{line}\nquit\n".encode())
+    assert_fails_in_one_line(result, "standard input has the console's commands")
+    assert client.query(KeyValue.get, "unset") is None
+
+
+def test_script_is_read_like_other_text_files(store: tuple[Client, Path]) -> None:
+    client, config = store
+    printed("console", "-c", config, input="kv put script é\r\n".encode("utf-8-sig"))
+    result = run_command("console", "-c", config, input="kv put script ü\r\n".encode("utf-16"))
+    assert_fails_in_one_line(result, "standard input", "not UTF-8")
+    assert client.query(KeyValue.get, "script") == "é"
 
 
 def test_prompt_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -212,3 +212,27 @@ def test_init_rejects_invalid_peer(tmp_path: Path, last: str, reason: str) -> No
     result = run_command("init", tmp_path / "cluster", "127.0.0.1:8047", "127.0.0.1:8147", last)
     assert_fails_in_one_line(result, reason)
     assert not (tmp_path / "cluster").exists()
+
+
+@pytest.mark.quick
+def test_key_files_may_have_byte_order_mark(tmp_path: Path) -> None:
+    key, authorized = tmp_path / "web", tmp_path / "authorized_keys"
+    assert run_command("keys", "new", key).returncode == 0
+    expected = printed("keys", "public", key), read_authorized_keys(authorized)
+    for path in (key, authorized):
+        path.write_text(path.read_text(), encoding="utf-8-sig", newline="\r\n")
+    assert (printed("keys", "public", key), read_authorized_keys(authorized)) == expected
+
+
+def test_undecodable_authorized_keys_are_left_alone(tmp_path: Path) -> None:
+    authorized = tmp_path / "authorized_keys"
+    content = "# Keys\n# of José\n".encode("cp1252")
+    authorized.write_bytes(content)
+    result = run_command("keys", "new", tmp_path / "web")
+    assert_fails_in_one_line(result, str(authorized), "not UTF-8", "line 2")
+    assert ([*tmp_path.iterdir()], authorized.read_bytes()) == ([authorized], content)
+
+
+def test_refuses_name_that_authorized_keys_would_cut(tmp_path: Path) -> None:
+    assert_fails_in_one_line(run_command("keys", "new", tmp_path / "web#2"), "'web#2'", "another name")
+    assert not [*tmp_path.iterdir()]

@@ -113,10 +113,11 @@ def test_retry_with_request_id(config: Path) -> None:
     assert printed("log", "read", "-c", config, "--from", first.decode().strip()) == b"once\n"
 
 
-def test_chomp_rejects_empty_lines(config: Path) -> None:
-    indexes = append(config, b"a\nb\n", "--chomp")
-    assert printed("log", "read", "-c", config, "--raw", "--from", str(indexes[0])) == b"ab"
-    assert_fails_in_one_line(run_command("log", "append", "-c", config, "--chomp", input=b"\n"), "line 1 is empty")
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"], ids=["lf", "crlf"])
+def test_chomp_strips_line_ends_and_rejects_empty_lines(config: Path, end: bytes) -> None:
+    indexes = append(config, b"a" + end + b"b\rc" + end, "--chomp")
+    assert printed("log", "read", "-c", config, "--raw", "--from", str(indexes[0])) == b"ab\rc"
+    assert_fails_in_one_line(run_command("log", "append", "-c", config, "--chomp", input=end), "line 1 is empty")
 
 
 def test_preserves_order(config: Path) -> None:

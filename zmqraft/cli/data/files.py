@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from zmqraft.cli.options import json_option
+from zmqraft.cli.options import UserPath, json_option
 from zmqraft.cli.output import Output, notice, to_json_value
 from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.storage.fs.failure import wrap_os_errors
@@ -56,12 +56,7 @@ File states:
   bad      corrupt; the exit status is 1"""
 
 
-def _normalize_path(ctx: click.Context, param: click.Parameter, path: str) -> str:
-    """Remove redundant parts, such as a trailing slash."""
-    return str(PurePath(path))
-
-
-path_argument = click.argument("path", type=click.Path(exists=True), callback=_normalize_path)
+path_argument = click.argument("path", type=UserPath(exists=True))
 
 
 def _lock_holder(path: str) -> int | None:
