@@ -3,7 +3,7 @@
 The executor works in *rounds*. Each round produces at most one log entry, in these steps:
 
 1. Run the next step of each migration, which adapts the data to the leader's code.
-2. Run the batches of commands that callers have sent.
+2. Run the batches of commands that callers have sent, unless it is the turn of overdue timers.
 3. If it is due, do the *maintenance*: expire leases, run timers, and expire sessions.
 4. *Seal* the round into a `Proposal`: one entry, and the responses to send once that entry is committed.
 
@@ -84,6 +84,13 @@ _ENTRY_SIZE: Final = 256 * 1024
 _ENTRY_SECONDS: Final = 0.005
 #: Seconds for which one batch may run. Its remaining calls are then skipped, so that other callers get their turn.
 _SLICE_SECONDS: Final = 0.05
+#: While timers are overdue, they get this many seconds for each second that commands have run. One command can create
+#: thousands of timers or expiring keys, which would otherwise pile up.
+_TIMER_TIME_FACTOR: Final = 2
+#: The most seconds for which commands, including the renewals of leases, wait because of that.
+_TIMER_CREDIT_MAX: Final = 2.0
+#: The least seconds that each run of the timers counts as, so that the credit ends even if the clock is coarse.
+_TIMER_RUN_MIN: Final = 0.001
 #: The maximum number of idempotency keys or sessions that expire in one round, or are evicted for one call.
 _CHUNK: Final = 256
 #: The executor pauses while its uncommitted entries exceed this many bytes.
@@ -207,6 +214,8 @@ class Executor:
         self._tick_at = -math.inf
         # When the pause after a refusal for lack of disk space ends.
         self._resume_at = -math.inf
+        # The seconds for which overdue timers run before the next command; see `_TIMER_TIME_FACTOR`.
+        self._timer_credit = 0.0
         # The maintenance is due as soon as any of the three clocks reaches its value here.
         self._due_at = -math.inf
         self._due_time_us = -math.inf
@@ -293,7 +302,8 @@ class Executor:
             yield from self._migrate()
 
         self._host.refill(self.inbox)
-        while self.inbox or self._host.refill(self.inbox):
+        commands_seconds = 0.0
+        while self._timer_credit <= 0 and (self.inbox or self._host.refill(self.inbox)):
             request = self.inbox.popleft()
             # Read the clock for each request. With an older reading, a lease could start before it was requested, and
             # so expire earlier than its holder assumes.
@@ -301,7 +311,8 @@ class Executor:
             current.read_clock(started_at)
             status, value = yield from self._handle(request, started_at)
             self._responses.append((request, status, value))
-            if current.size >= _ENTRY_SIZE or self._services.now() >= now + _ENTRY_SECONDS:
+            commands_seconds = self._services.now() - now
+            if current.size >= _ENTRY_SIZE or commands_seconds >= _ENTRY_SECONDS:
                 break
         if not self._responses:
             current.read_clock(self._services.now())
@@ -313,9 +324,7 @@ class Executor:
             or self._schedules != [*map(current.spaces.get, _SCHEDULES)]
         )
         if needs_maintenance:
-            yield from self._timers.run(now)
-            if now >= self._sweep_at:
-                self._sweep(now)
+            yield from self._maintain(now, commands_seconds)
 
         needs_tick = now >= self._tick_at and current.space(timers.LEASES).length
         is_stale = current.time_us >= current.store.time_us + _IDLE_MAX_US
@@ -328,6 +337,18 @@ class Executor:
         current.log_quotas(now)
         if needs_maintenance:
             self._schedule_maintenance()
+        if self._timer_credit and not self.has_backlog:
+            self._timer_credit = 0.0
+
+    def _maintain(self, now: float, commands_seconds: float) -> Steps[None]:
+        """Do the maintenance of a round whose commands have run for ``commands_seconds``."""
+        started_at = self._services.now()
+        yield from self._timers.run(now)
+        used = max(self._services.now() - started_at, _TIMER_RUN_MIN)
+        earned = min(_TIMER_TIME_FACTOR * commands_seconds, _TIMER_CREDIT_MAX)
+        self._timer_credit = max(self._timer_credit + earned - used, 0.0)
+        if now >= self._sweep_at:
+            self._sweep(now)
 
     def _migrate(self) -> Steps[None]:
         has_advanced = yield from self._migrator.run()

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 from dataclasses import make_dataclass
+from itertools import islice
 from random import Random
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from support.virtual.executors import START_US, Leader, reloaded
+from support.virtual.executors import START_US, WRITER, Leader, reloaded
 from zmqraft import CommandError, JobQueue, KeyValue, Replicated, command
-from zmqraft.replicated.messages import RESET_TIME, RETURNED
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.messages import RESET_TIME, RETURNED, Commands, OpenSession
+from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.locks import LOCKS
@@ -64,6 +67,31 @@ def test_backlog_after_restart(key_length: int) -> None:
     for store in [old.store, *(proposal.store for proposal in leader.proposals)]:
         leader.store = store
         assert (len(kv), kv.items()) == (0, {})
+
+
+def test_expiry_keeps_up_with_batched_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Leader(kv := KeyValue())
+    _, session_id = leader.request(OpenSession(), WRITER)
+
+    def slow_ttl_us(ttl: float) -> int:
+        leader.wall_us += 2000
+        return round(ttl * 1e6)
+
+    def slow_islice(items: Any, count: int) -> list[Any]:
+        taken = [*islice(items, count)]
+        leader.wall_us += 1500 * len(taken)
+        return taken
+
+    # On this busy machine, writing a key takes 2 ms, and deleting it 1.5 ms.
+    monkeypatch.setattr(key_value, "_ttl_us", slow_ttl_us)
+    monkeypatch.setattr(key_value, "islice", slow_islice)
+    for number in range(1, 21):
+        call = leader.invocation(kv.update, {f"{number}/{each}": 1 for each in range(200)}, ttl=1)
+        batch = Commands(session_id, number, member_id=None, calls=[call])
+        leader.executor.inbox.append(PendingRequest(batch, WRITER, route=None, reply=lambda _: None, size=0))
+    leader.run()
+    assert leader.now() > 20 * 200 * 0.002
+    assert 400 <= max(proposal.store.space("KeyValue._items").length for proposal in leader.proposals) <= 1000
 
 
 def test_matches_model(seed: int) -> None:
