@@ -213,3 +213,23 @@ def test_stalled_follower_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     assert stalled.startswith(f"{follower.id}: the state machine has kept work waiting for 4 s")
     assert recovered == f"{follower.id}: the state machine has caught up"
     assert scenario.election_count == 0
+
+
+@pytest.mark.parametrize("is_one_batch", [False, True])
+def test_backlog_is_no_stall_while_entries_get_applied(
+    is_one_batch: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scenario = Scenario()
+    follower = scenario.followers[0]
+    if is_one_batch:
+        scenario.hang(follower)
+        monkeypatch.setattr(type(follower.host.machine), "batch_progress", property(lambda _: int(follower.now())))
+    else:
+        scenario.slow_down(follower, 1.0)
+    for _ in range(20):
+        scenario.update()
+    scenario.cluster.run(10.0)
+    status = follower.host.status()
+    assert status["applyDelaySeconds"] > 8
+    assert status["applyStallSeconds"] < 3
+    assert not [text for text in caplog.messages if "the state machine" in text]

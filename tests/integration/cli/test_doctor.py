@@ -173,6 +173,7 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("behind", ["a"], "a", {"log": {"last_applied": -20_000}}),
     ("stalled state machine", ["a"], "a", {"applyDelaySeconds": 5.0, "log": {"last_applied": -20_000}}),
     (None, [], "a", {"applyDelaySeconds": 2.0}),
+    (None, [], "a", {"applyDelaySeconds": 15.0, "applyStallSeconds": 0.5}),
     ("cannot catch up", ["a"], "leader", {"laggingReaders": {"a": "slow"}}),
     ("cannot catch up", [], "leader", {"laggingReaders": {"an observer": "disk"}}),
     ("disk full", ["a"], "a", {"diskShortage": "0 KiB are free"}),

@@ -91,7 +91,8 @@ def test_rejected_batch_keeps_its_place(driver: Driver) -> None:
     assert summary(driver.read()) == [(b"a", 0, 3), (b"b", 3, 4), (b"c", 4, 5)]
 
 
-def test_refusals_do_not_widen_the_window(driver: Driver) -> None:
+def test_refusals_do_not_allow_more_messages(driver: Driver) -> None:
+    driver.session.lift_window(driver.now)
     for _ in range(30):
         start(driver, *[b"a"] * 30)
     messages = connect(driver)

@@ -256,6 +256,7 @@ class TestLeaderDiscovery:
 
 class TestUpdates:
     def test_pipelined_updates_keep_order(self, driver: Driver) -> None:
+        driver.session.lift_window(driver.now)
         sinks = [driver.update(b"%d" % n) for n in range(100)]
         for window in (range(64), range(64, 100)):  # A larger burst could depose this Node.js leader.
             messages = driver.read()
@@ -337,15 +338,15 @@ class TestUpdates:
         driver.auto_reply_probes = True
         waiting = driver.update(b"waiting")
         message = driver.read_one(b"=")
-        before = [driver.update(b"%d" % n) for n in range(20)]
+        before = [driver.update(b"%d" % n) for n in range(14)]
         others = driver.read()
         # Only updates sent before the pending ones commit, so none is overtaken.
-        for _ in range(20):
+        for _ in range(14):
             driver.advance(0.2)
             driver.committed(message, 2) if waiting.pending else driver.committed(others.pop(0), 3)
         assert driver.session.counters.searches == 0
         assert driver.session.counters.retransmits == 0
-        assert sum(not sink.pending for sink in before) == 19
+        assert sum(not sink.pending for sink in before) == 13
 
     def test_retransmits_overtaken_update(self, driver: Driver) -> None:
         driver.auto_reply_probes = True

@@ -34,8 +34,11 @@ class BatchSink:
         self.sinks = sinks
 
     def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
-        for sink, request in zip(self.sinks, requests, strict=True):
-            request.sink = sink
+        sinks = iter(self.sinks)
+        for request in requests:
+            part = [next(sinks) for _ in request.request_ids]
+            request.sink = BatchSink(part) if request.is_batch else part[0]
+        assert next(sinks, None) is None
         return requests
 
     def set_result(self, indexes: range, /) -> None:
@@ -332,6 +335,9 @@ def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> Non
         assert sum(item_size(item) for item in consumer.items[consumer.taken : -1]) < size
     heal(cluster)
     while cluster.session.request_count or not cluster.subscription.is_fresh:
+        cluster.run(0.1)
+        consumer.take(1)
+    for _ in range(50):  # The last updates may have been committed just now.
         cluster.run(0.1)
         consumer.take(1)
     assert entries_of(consumer.items) == cluster.invariants.committed[last_index:]

@@ -77,8 +77,11 @@ class _Batch:
         self._pipeline.on_error(self)
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
-        pairs = zip(cast("Sequence[UpdateRequest]", requests), self.own_ids, strict=True)
-        parts = [_Batch(self._pipeline, single, [own_id], len(single.data), self.number) for single, own_id in pairs]
+        own_ids = iter(self.own_ids)
+        parts = []
+        for request in cast("Sequence[UpdateRequest]", requests):
+            part_ids = [*itertools.islice(own_ids, request.update_count)]
+            parts.append(_Batch(self._pipeline, request, part_ids, sum(map(len, request.payloads())), self.number))
         self._pipeline.replace(self, parts)
         return requests
 
@@ -235,7 +238,7 @@ class Pipeline:
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
     def replace(self, batch: _Batch, parts: list[_Batch]) -> None:
-        """Put single updates in the place of their batch."""
+        """Put parts in the place of their batch."""
         position = self._batches.index(batch)
         self._batches[position : position + 1] = parts
         batch.release()

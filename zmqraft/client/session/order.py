@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from zmqraft.client.session.requests import UpdateRequest
+from zmqraft.client.session.window import UpdateWindow
 from zmqraft.protocol.packing import TICKET
 
 #: Seconds to wait if the leader has no room even for the oldest update.
@@ -35,19 +36,23 @@ class UpdateOrder:
         self.unsent: OrderedDict[UpdateRequest, None] = OrderedDict()
         #: The limit on `sent` that the current leader needs.
         self.sent_max = math.inf
+        #: The limit on the updates in `sent` that the leader's state machine needs.
+        self.window = UpdateWindow()
         self._client_id = new_client_id()
         self._last_number = 0
         # The latest ticket that had no predecessor. Only a lack of room makes the leader decline such a ticket.
         self._leading_number = 0
         # The limit on `sent` after a gap. Without a limit, each further gap would waste all messages in flight.
-        self._window = math.inf
+        self._message_count_max = math.inf
         self._resume_at = -math.inf
 
     def next_time(self) -> float:
         """Return when the first unsent request may be sent, or infinity if it must wait for a reply."""
-        if self.unsent and len(self.sent) < min(self._window, self.sent_max):
+        if not self.unsent or len(self.sent) >= min(self._message_count_max, self.sent_max):
+            return math.inf
+        if self.window.count < self.window.size:
             return self._resume_at
-        return math.inf
+        return max(self._resume_at, self.window.lifts_at)
 
     def take_ticket(self, request: UpdateRequest) -> bytes:
         """Mark the first unsent request as sent, and return its ticket."""
@@ -57,36 +62,40 @@ class UpdateOrder:
             self._leading_number = self._last_number
         del self.unsent[request]
         self.sent[request] = self._last_number
+        self.window.count += request.update_count
+        request.in_flight_count = self.window.count
         return TICKET.pack(self._client_id, previous, self._last_number)
 
     def remove(self, request: UpdateRequest) -> None:
         """Forget a request that needs no further transmission, so that no later one waits for it."""
-        self.sent.pop(request, None)
+        if self.sent.pop(request, None):
+            self.window.count -= request.update_count
         self.unsent.pop(request, None)
         if self.sent or self.unsent:
-            self._window += 1  # This doubles the window with each round trip, like TCP's slow start.
+            self._message_count_max += 1  # This doubles the limit with each round trip, like TCP's slow start.
         else:
-            self._window = math.inf
+            self._message_count_max = math.inf
 
     def on_refusal(self) -> None:
-        """Shrink the window after the `remove` of a refused update, which has widened it.
+        """Allow fewer messages after the `remove` of a refused update, which has allowed one more.
 
         More refusals are likely, and each refused batch wastes all messages behind it.
         """
-        self._window = max(self._window - 2, 1)
+        self._message_count_max = max(self._message_count_max - 2, 1)
 
     def rewind(self, first_number: int) -> list[UpdateRequest]:
         """Mark the requests from the ticket ``first_number`` on as unsent, and return them."""
         requests = []
         while self.sent and self._newest_sent() >= first_number:
             request, _ = self.sent.popitem()
+            self.window.count -= request.update_count
             self._prepend(request)
             requests.append(request)
         return requests
 
-    def halve_window(self) -> None:
+    def halve_messages(self) -> None:
         """Allow half as many messages in flight as the leader has taken. Call this after `rewind`."""
-        self._window = len(self.sent) // 2 + 1
+        self._message_count_max = len(self.sent) // 2 + 1
 
     def pause_if_full(self, declined_number: int, now: float) -> None:
         """Pause if the leader can have declined a ticket only for a lack of room."""
@@ -98,7 +107,7 @@ class UpdateOrder:
         self._resume_at = now + seconds
 
     def split(self, batch: UpdateRequest, parts: Sequence[UpdateRequest]) -> None:
-        """Put single updates in the place of their unsent batch. A part that has an earlier place keeps that."""
+        """Put parts in the place of their unsent batch. A part that has an earlier place keeps that."""
         earlier = []
         for request in self.unsent:
             if request is batch:
@@ -107,7 +116,7 @@ class UpdateOrder:
         for request in reversed([*earlier, *parts]):
             if request not in self.sent:
                 self._prepend(request)
-        self._window += len(parts)
+        self._message_count_max += len(parts)
 
     def substitute(self, old: UpdateRequest, new: UpdateRequest) -> None:
         """Give a request the place and the ticket of another."""

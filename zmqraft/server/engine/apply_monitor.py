@@ -2,7 +2,8 @@
 
 The measure is the *apply delay*: how long the oldest committed entry has waited for the state machine, or how long the
 state machine has been busy with its current call, whichever is longer. The delay grows during a snapshot restore, a log
-replay and a hang alike.
+replay, a backlog and a hang alike. The *stall* is the part of the delay since the last applied entry, so it tells a
+hang from a backlog.
 
 A follower that is behind sends periodic notices to the leader. When the notices stop, the leader assumes that the
 follower has caught up. Nothing is sent while all state machines keep up. The delay does not affect voting, because a
@@ -23,7 +24,8 @@ from zmqraft.protocol import Protocols
 
 logger = get_logger(__name__)
 
-#: A state machine is *stalled* at this delay, in seconds. Its peer logs a warning, and a leader looks for a successor.
+#: A state machine is *stalled* after a stall of this many seconds, and its peer logs a warning. A leader looks for a
+#: successor at this delay, even if its state machine makes progress.
 STALL_DELAY: Final = 4.0
 #: A follower is *behind* at this delay, in seconds, and is no successor. The wide gap to `STALL_DELAY` keeps leadership
 #: from bouncing between equally slow peers.
@@ -53,6 +55,11 @@ class ApplyMonitor:
         self._secret = secret
         #: This peer's apply delay at the latest `check`.
         self.delay = 0.0
+        #: Its stall at that time.
+        self.stall = 0.0
+        # The last applied index and the progress within the next batch, and when a `check` has last found them changed.
+        self._progress = (0, 0)
+        self._progress_at = -math.inf
         # The samples that the state machine has not reached yet, oldest first.
         self._samples: deque[_Sample] = deque()
         self._has_warned = False
@@ -63,10 +70,10 @@ class ApplyMonitor:
         self._notice_at = -math.inf
         self._grace_period_end = -math.inf
 
-    def check(self, now: float, last_applied: int, busy_since: float | None) -> None:
+    def check(self, now: float, last_applied: int, batch_progress: int, busy_since: float | None) -> None:
         """Measure the delay. Call this at least once a second, and after each change of the leader.
 
-        ``busy_since`` is when the state machine began its current call, or None if it is idle.
+        See `HostedMachine` for the last two arguments.
         """
         raft = self._raft
         leader = (raft.leader_id, raft.current_term)
@@ -75,12 +82,14 @@ class ApplyMonitor:
             self._notice_at = now
             self._grace_period_end = now + _GRACE_PERIOD
         self._update_samples(now, last_applied)
-        self.delay = 0.0
-        if self._samples:
-            self.delay = now - self._samples[0].taken_at
-        if busy_since is not None:
-            self.delay = max(self.delay, now - busy_since)
-        self._log_changes(last_applied)
+        if (last_applied, batch_progress) != self._progress:
+            self._progress = (last_applied, batch_progress)
+            self._progress_at = now
+        waited = now - self._samples[0].taken_at if self._samples else 0.0
+        busy = 0.0 if busy_since is None else now - busy_since
+        self.delay = max(waited, busy)
+        self.stall = max(min(waited, now - self._progress_at), busy)
+        self._log_changes(last_applied + batch_progress)
 
     def _update_samples(self, now: float, last_applied: int) -> None:
         samples = self._samples
@@ -93,7 +102,7 @@ class ApplyMonitor:
             samples.append(_Sample(ready_index, now))
 
     def _log_changes(self, last_applied: int) -> None:
-        if self.delay >= STALL_DELAY and not self._has_warned:
+        if self.stall >= STALL_DELAY and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "%s: the state machine has kept work waiting for %.0f s, and has applied %d of %d committed entries. "
@@ -107,8 +116,8 @@ class ApplyMonitor:
             self._has_warned = False
             logger.warning("%s: the state machine has caught up", self._raft.id)
 
-    def is_stalled_leader(self, now: float) -> bool:
-        """Return whether this is a leader whose state machine is stalled, and whose `_GRACE_PERIOD` has ended."""
+    def is_overdue_leader(self, now: float) -> bool:
+        """Return whether this is a leader with a delay of `STALL_DELAY`, whose `_GRACE_PERIOD` has ended."""
         return self._raft.is_leader and self.delay >= STALL_DELAY and now >= self._grace_period_end
 
     def next_notice(self, now: float) -> tuple[str, list[bytes]] | None:
