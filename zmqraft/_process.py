@@ -108,10 +108,33 @@ def call_at_exit(function: Callable[[], object]) -> None:
 
 @functools.cache
 def watch_worker_exit(_process_id: int) -> None:
-    """Once per process, extend `call_at_exit` to a forked worker of `multiprocessing`, which skips `atexit`."""
+    """Once per process, extend `call_at_exit` to forked workers of `multiprocessing` and Celery, which skip atexit."""
     if is_multiprocessing_child():
         for function in _exit_hooks:
             sys.modules["multiprocessing"].util.Finalize(None, function, exitpriority=0)
+    if (celery_signals := sys.modules.get("celery.signals")) is not None:
+        celery_signals.worker_process_shutdown.connect(_run_exit_hooks)
+
+
+def _run_exit_hooks(**_: object) -> None:
+    for function in reversed(_exit_hooks):
+        function()
+
+
+def reason_of_loop_end() -> BaseException | None:
+    """Return why `asyncio.run` is ending the caller's event loop, or None if it is not.
+
+    The reason is the exception that ``run`` is about to raise, or GeneratorExit if its coroutine has returned. asyncio
+    has no API for this: the tasks that it then cancels cannot tell that from any other cancellation.
+    """
+    asyncio = sys.modules.get("asyncio")
+    frame = inspect.currentframe()
+    while asyncio is not None and frame is not None:
+        if frame.f_code is asyncio.Runner.__exit__.__code__:
+            errors = [each for each in _arguments_of(frame) if isinstance(each, BaseException)]
+            return errors[0] if errors else GeneratorExit()
+        frame = frame.f_back
+    return None
 
 
 def check_interpreter() -> None:

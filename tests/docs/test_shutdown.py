@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
 import shutil
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -123,21 +122,7 @@ def test_service_fails_if_the_outage_lasts(cluster: LocalCluster, service: str) 
         assert process.has_logged("ProducerError:"), process
 
 
-def test_aclosing_makes_the_block_of_a_generator_wait(cluster: LocalCluster) -> None:
-    async def send() -> AsyncIterator[None]:
-        async with zmqraft.asyncio.ZmqRaftProducer.from_config("cluster.yaml") as producer:
-            await producer.send(b"tea")
-            yield
-
-    async def leave_early() -> None:
-        async with contextlib.aclosing(send()) as steps:
-            await anext(steps)
-
-    asyncio.run(leave_early())
-    assert logged(cluster) == [b"tea"]
-
-
-def test_exit_of_click_reports_success_despite_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_of_click_reports_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.client.io.endings.EXIT_WAIT_S", 0.01)
 
     @click.command()
@@ -146,4 +131,4 @@ def test_exit_of_click_reports_success_despite_a_loss(monkeypatch: pytest.Monkey
             producer.send(b"tea")
             click.get_current_context().exit()
 
-    assert CliRunner().invoke(command).exit_code == 0
+    assert isinstance(CliRunner().invoke(command).exception, zmqraft.ProducerError)

@@ -4,8 +4,10 @@ import os
 import sys
 
 from zmqraft import ZmqRaftClient
+from zmqraft.client.io import endings
 from zmqraft.errors import ClosedError
 
+endings.STALL_TIMEOUT_S = 0.1
 client = ZmqRaftClient(sys.argv[1])
 for _ in range(3):
     client.submit_update(b"event")

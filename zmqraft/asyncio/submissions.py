@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
-from typing import Any
+import contextlib
+import weakref
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from logging import WARNING
+from types import AsyncGeneratorType
+from typing import Any, cast
 
+from zmqraft._process import reason_of_loop_end
 from zmqraft.asyncio.loop_driver import LoopSignal, RequestFuture
+from zmqraft.client.io.endings import is_interrupt
 from zmqraft.client.io.submissions import UNTRACKED, HasLeader, Submissions
+from zmqraft.errors import ZmqRaftError
 
 
 class SubmittedFuture(RequestFuture):
@@ -58,6 +65,46 @@ class SubmittedFuture(RequestFuture):
     def _retrieve(self) -> None:
         if self.done():
             self._submissions.on_retrieve(self)
+
+
+class LoopSubmissions(Submissions):
+    """The submissions of an asyncio client. They cannot finish without their event loop, so its end waits for them."""
+
+    def __init__(self, owner_name: str, lift_window: Callable[[], None]) -> None:
+        super().__init__(owner_name, lift_window)
+        # `asyncio.run` closes the async generators that have begun, and awaits that. It has no other hook for its end.
+        self._hook = cast("AsyncGeneratorType[None, None]", _finish_at_loop_end(weakref.ref(self)))
+        with contextlib.suppress(StopIteration):
+            anext(self._hook).__await__().send(None)
+
+    def progress(self) -> Iterator[int]:
+        return iter(())
+
+    def close(self, level: int = WARNING) -> None:
+        super().close(level)
+        if not self._hook.ag_running:
+            with contextlib.suppress(StopIteration):
+                self._hook.aclose().send(None)
+
+
+async def _finish_at_loop_end(reference: weakref.ref[LoopSubmissions]) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        submissions = reference()
+        reason = reason_of_loop_end()
+        is_interrupted = reason is not None and is_interrupt(reason)
+        if submissions is not None and submissions.is_open and not is_interrupted:
+            try:
+                await finish_in_loop(submissions)
+            except ZmqRaftError:
+                submissions.on_exit()
+
+
+async def finish_in_loop(submissions: Submissions) -> None:
+    """Run `Submissions.finish` in the current event loop."""
+    loop = asyncio.get_running_loop()
+    await submissions.finish(LoopSignal(loop), loop.time)
 
 
 async def end_block_in_loop(submissions: Submissions, error: BaseException | None, has_leader: HasLeader) -> None:

@@ -10,7 +10,7 @@ import signal
 import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -103,8 +103,9 @@ def warnings(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
 
 @pytest.fixture
 def cut_off() -> Iterator[ZmqRaftClient]:
-    with contextlib.closing(ZmqRaftClient(free_url())) as client:
-        yield client
+    client = ZmqRaftClient(free_url())
+    yield client
+    client.close(wait=False)
 
 
 @pytest.mark.quick
@@ -116,6 +117,83 @@ def test_block_waits_for_its_updates(submitter: Submitter, warnings: Callable[[]
 
     asyncio.run(scenario())
     assert warnings() == []
+
+
+@pytest.mark.quick
+def test_close_waits_for_its_updates(submitter: Submitter, warnings: Callable[[], list[str]]) -> None:
+    async def scenario() -> None:
+        async with submitter.block():
+            futures = [await submitter.submit(data) for data in numbers(2000)]
+            await finished(submitter.target.close())
+            assert all(future.done() for future in futures)
+        assert [future.result() for future in futures] == numbers(2000)
+
+    asyncio.run(scenario())
+    assert warnings() == []
+
+
+@pytest.mark.quick
+def test_close_raises_only_for_a_lost_update_that_was_pending() -> None:
+    class Failing:
+        """A signal during whose wait the updates fail, and a later one is submitted."""
+
+        def set(self) -> None:
+            pass
+
+        async def wait(self, deadline: float = 0) -> bool:
+            tracker.track(submissions.SubmittedFuture(tracker))
+            for future, error in pending:
+                future.set_exception(error)
+            return True
+
+    for errors in ([CommandError("rejected")], [CommandError("rejected"), DiskFullError("pending")]):
+        tracker = submissions.Submissions("client")
+        tracker.track(submissions.SubmittedFuture(tracker)).set_exception(DiskFullError("earlier"))
+        pending = [(tracker.track(submissions.SubmittedFuture(tracker)), error) for error in errors]
+        with pytest.raises(DiskFullError, match="pending") if len(errors) > 1 else contextlib.nullcontext():
+            run(tracker.finish(Failing(), lambda: 0.0))
+        for future, _ in pending:
+            future.exception()
+        tracker.close()
+
+
+@pytest.mark.parametrize("end", ["close", "exception"])
+def test_wait_that_gives_up_leaves_no_update_unsent(
+    submitter: Submitter, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    # The window is lifted at once, so the wait is long enough for any machine.
+    monkeypatch.setattr(submissions, "LIFT_LEAD_S", 11.0)
+
+    def finish_once_committed() -> None:
+        url = getattr(submitter.target, "url", None) or submitter.target._session.peer_urls[0]
+        with ZmqRaftClient(url, secret=SECRET) as client:
+            wait_for(lambda: client.request_log_info().commit_index > 1000, "all updates")
+        submitter.machine.may_finish.set()
+
+    async def scenario() -> None:
+        with contextlib.suppress(KeyError):
+            async with submitter.block():
+                futures = [await submitter.submit(data) for data in [b"slow", *numbers(1000)]]
+                watcher = pool.submit(finish_once_committed)
+                if end == "exception":
+                    raise KeyError
+                await finished(submitter.target.close())
+        watcher.result()
+        assert futures[-1].result() == numbers(1000)[-1]
+
+    with ThreadPoolExecutor() as pool:
+        asyncio.run(scenario())
+
+
+def test_subclass_may_override_close_without_wait() -> None:
+    class Client(ZmqRaftClient):
+        def close(self) -> None:
+            super().close()
+
+    with pytest.raises(KeyboardInterrupt), Client(free_url()) as client:  # noqa: PT012
+        future = client.submit_update(b"event")
+        raise KeyboardInterrupt
+    assert isinstance(future.exception(0), ClosedError)
 
 
 @pytest.mark.parametrize("error", [KeyError(), SystemExit(0), GeneratorExit()], ids=repr)
@@ -295,13 +373,14 @@ def test_cancellation_is_no_failure(submitter: Submitter) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("end", ["outage", "exception", "exit", "interrupt", "close"])
+@pytest.mark.parametrize("end", ["outage", "exception", "exit", "interrupt", "close", "abandon"])
 def test_abandoned_updates_are_counted(
     submitter: Submitter, warnings: Callable[[], list[str]], monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     monkeypatch.setattr(submissions, "SIGNAL_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(submissions, "_OUTAGE_TIMEOUT_S", 0.01 if end == "outage" else 1e9)
     monkeypatch.setattr(endings, "EXIT_WAIT_S", 0.01 if end in ("exception", "exit") else 1e9)
+    monkeypatch.setattr(submissions, "STALL_TIMEOUT_S", 0.01 if end == "close" else 1e9)
     errors = {"exception": KeyError, "exit": SystemExit, "interrupt": KeyboardInterrupt}
     futures: list[Any] = []
 
@@ -310,15 +389,16 @@ def test_abandoned_updates_are_counted(
             futures.extend([await submitter.submit(data) for data in numbers(3)])
             if end in errors:
                 raise errors[end]
-            if end == "close":
-                await finished(submitter.target.close())
+            if end in ("close", "abandon"):
+                await finished(submitter.target.close(wait=end == "close"))
 
     expectations: dict[str, Any] = {
         "outage": pytest.raises(RequestTimeoutError, match="3 submitted"),
         "exception": pytest.raises(KeyError),
         "exit": pytest.raises(RequestTimeoutError, match="3 submitted"),
         "interrupt": pytest.raises(KeyboardInterrupt),
-        "close": contextlib.nullcontext(),
+        "close": pytest.raises(RequestTimeoutError, match=r"3 submitted.*close\(wait=False\)"),
+        "abandon": contextlib.nullcontext(),
     }
     with expectations[end]:
         asyncio.run(scenario())
@@ -433,24 +513,20 @@ asyncio.run(main())
     assert run_python(code, tmp_path).stdout.count("does not survive a fork") == 2
 
 
-def test_lifespan_does_not_wait(tmp_path: Path, warnings: Callable[[], list[str]]) -> None:
+def test_lifespan_waits_for_its_updates(tmp_path: Path) -> None:
     async def scenario() -> None:
-        settings, other_settings = cluster_settings(tmp_path, 2)
-        peer = zmqraft.asyncio.build_peer(settings)
-        with build_peer(other_settings) as other:
-            async with peer.lifespan(None):
-                other.close()
-                future = peer.peer.submit(b"event")
-        assert isinstance(future.exception(), ClosedError)
+        peer = zmqraft.asyncio.build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: Echo())
+        async with peer.lifespan(None):
+            futures = [peer.peer.submit(data) for data in numbers(2000)]
+        assert [future.result(0) for future in futures] == numbers(2000)
 
     asyncio.run(scenario())
-    (warning,) = warnings()
-    assert "1 submitted" in warning
 
 
 def test_multiprocessing_worker_warns_at_exit(tmp_path: Path) -> None:
     code = f"""
-import multiprocessing, zmqraft
+import multiprocessing, zmqraft.client.io.endings
+zmqraft.client.io.endings.STALL_TIMEOUT_S = 0.1
 produce = lambda: zmqraft.ZmqRaftClient("{free_url()}").submit_update(b"event")
 multiprocessing.get_context("fork").Process(target=produce).start()
 """

@@ -8,13 +8,23 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Awaitable, Callable
+import time
+import weakref
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import islice
 from typing import Final, Protocol, TypeAlias
 
-from zmqraft._process import WeakHooks, call_at_exit, watch_worker_exit
+from zmqraft._process import call_at_exit, reason_of_loop_end, watch_worker_exit
 
 #: The longest wait for pending updates after an exception has ended a block, in seconds.
 EXIT_WAIT_S: Final = 10.0
+#: ``close()`` and the exit of the process give up after this many seconds without a confirmation.
+STALL_TIMEOUT_S: Final = 10.0
+#: A wait lifts the window of updates this many seconds before it would give up. The leader commits what it has
+#: received, even if nobody waits for that.
+LIFT_LEAD_S: Final = 2.0
+#: Seconds between the checks for progress at the exit of the process.
+_EXIT_POLL_S: Final = 0.01
 
 Wait: TypeAlias = Callable[[float | None], Awaitable[BaseException | None]]
 
@@ -22,12 +32,52 @@ Wait: TypeAlias = Callable[[float | None], Awaitable[BaseException | None]]
 class Writer(Protocol):
     """An object whose pending updates end with the process."""
 
+    def progress(self) -> Iterator[int]:
+        """Yield a number that changes with each confirmation, until the updates that are pending now have ended."""
+
+    def lift_window(self) -> None:
+        """Send the updates that wait for the leader's state machine."""
+
     def on_exit(self) -> None:
-        """Warn of the updates that may be lost, without waiting."""
+        """Log an error about the updates that may be lost, without waiting."""
 
 
-_exit_warnings: Final = WeakHooks()
-call_at_exit(_exit_warnings.run)
+_writers: Final[weakref.WeakValueDictionary[int, Writer]] = weakref.WeakValueDictionary()
+
+
+def wait_at_exit(writer: Writer) -> None:
+    """Make the exit of the process wait for a writer, if that still exists."""
+    _writers[id(writer)] = writer
+    watch_worker_exit(os.getpid())
+
+
+def _end_process() -> None:
+    """Wait for all writers together, so that an outage delays the exit only once."""
+    writers = [writer for reference in _writers.valuerefs() if (writer := reference()) is not None]
+    # In an interactive session, this exception has ended only one statement.
+    is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1")
+    try:
+        if not is_interrupted:
+            _wait_for_progress(writers)
+    finally:
+        for writer in writers:
+            writer.on_exit()
+
+
+def _wait_for_progress(writers: list[Writer]) -> None:
+    progresses = [writer.progress() for writer in writers]
+    previous: list[int] = []
+    stalled_s = 0.0
+    while (current := [mark for each in progresses for mark in islice(each, 1)]) and stalled_s < STALL_TIMEOUT_S:
+        stalled_s = stalled_s + _EXIT_POLL_S if current == previous else 0.0
+        previous = current
+        if stalled_s >= STALL_TIMEOUT_S - LIFT_LEAD_S:
+            for writer in writers:
+                writer.lift_window()
+        time.sleep(_EXIT_POLL_S)
+
+
+call_at_exit(_end_process)
 
 
 async def end_block(error: BaseException | None, wait: Wait) -> None:
@@ -44,8 +94,8 @@ async def end_block(error: BaseException | None, wait: Wait) -> None:
 
 
 async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | None) -> None:
-    reason = _exit_behind(error) or error
-    if reason is not None and _is_interrupt(reason):
+    reason = _reason_behind(error)
+    if reason is not None and is_interrupt(reason):
         return
     try:
         failure = await wait(limit_s)
@@ -53,8 +103,10 @@ async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | N
         raise  # A coroutine that is being destroyed cannot wait.
     except BaseException as interruption:
         # A second interruption ends the wait, but must not hide a loss.
+        # The end of an event loop is no second one: it may cancel the task that closes an abandoned generator.
+        is_first = limit_s is None or (isinstance(error, GeneratorExit) and reason_of_loop_end() is not None)
         if limit_s != 0:
-            await _end_block(interruption, wait, EXIT_WAIT_S if limit_s is None else 0)
+            await _end_block(interruption, wait, EXIT_WAIT_S if is_first else 0)
         raise
     if failure is None:
         return
@@ -69,28 +121,28 @@ async def _end_block(error: BaseException | None, wait: Wait, limit_s: float | N
         error.add_note(f"At the end of the `with` block: {failure}")
 
 
-def _exit_behind(error: BaseException | None) -> SystemExit | None:
-    """Return the ``sys.exit()`` of a signal handler or another task, if `asyncio.run` cancels this task for that."""
+def _reason_behind(error: BaseException | None) -> BaseException | None:
+    """Return an error, unless it is a cancellation that only follows from a ``sys.exit()`` or the end of the loop."""
     asyncio = sys.modules.get("asyncio")
-    while asyncio is not None and isinstance(error, asyncio.CancelledError):
-        error = error.__context__
-        if isinstance(error, SystemExit):
-            return error
-    return None
+    if asyncio is None or not isinstance(error, asyncio.CancelledError):
+        return error
+    context = error.__context__
+    while isinstance(context, asyncio.CancelledError):
+        context = context.__context__
+    if isinstance(context, SystemExit):
+        return context
+    return reason_of_loop_end() or error
 
 
-def _is_interrupt(error: BaseException) -> bool:
+def is_interrupt(error: BaseException) -> bool:
     """Return whether an exception asks to stop at once, like KeyboardInterrupt and a cancellation."""
     if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_interrupt, error.exceptions))
+        return any(map(is_interrupt, error.exceptions))
     return not isinstance(error, (Exception, SystemExit, GeneratorExit))
 
 
 def _means_success(error: BaseException | None) -> bool:
+    # This is the exception of click's ``ctx.exit()``, and of Typer, which has its own copy of that class.
+    if isinstance(error, RuntimeError) and type(error).__name__ == "Exit":
+        return getattr(error, "exit_code", None) == 0
     return isinstance(error, SystemExit) and error.code in (None, 0)
-
-
-def warn_at_exit(writer: Writer) -> None:
-    """Call `Writer.on_exit` when the process exits, if the writer still exists."""
-    _exit_warnings.add(writer, type(writer).on_exit)
-    watch_worker_exit(os.getpid())

@@ -28,8 +28,8 @@ from zmqraft._process import AFTER_FORK, HANDLER_WAIT_S, check_interpreter, chec
 from zmqraft.client.arguments import ClientKeywords, ClientOptions, Urls, check_timeout
 from zmqraft.client.io.base import ClusterConstructors
 from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
-from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.endings import EXIT_WAIT_S, LIFT_LEAD_S, end_block, wait_at_exit
+from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.client.io.requester import BATCH_SIZE_MAX, IN_FLIGHT_SIZE_MAX, Requester, new_session
 from zmqraft.client.session.requests import Request, UpdateRequest, update_request
 from zmqraft.constants import UPDATES_MAX
@@ -228,12 +228,26 @@ class Pipeline:
             self._requester.driver.post(self._step)
             self._scheduled_at_count = count
 
+    def progress(self) -> Iterator[int]:
+        """See `zmqraft.client.io.endings.Writer`."""
+        if os.getpid() != self._process_id or not self.pending_count:
+            return
+        number = next(self.numbers)
+        self.flushers[number] = ThreadSignal(check_can_wait=lambda: None)
+        self.schedule()
+        while number in self.flushers and not self.has_outcome:
+            yield self.last_index
+
+    def lift_window(self) -> None:
+        """See `zmqraft.client.io.endings.Writer`."""
+        self._requester.lift_window()
+
     def on_exit(self) -> None:
         """See `zmqraft.client.io.endings.Writer`."""
         if os.getpid() != self._process_id or self.has_outcome:
             return
         if count := self.pending_count:
-            logger.warning("the process exits with %d update(s) pending, which may be lost; close the producer", count)
+            logger.error("the process exits with %d update(s) pending, which may be lost; close the producer", count)
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
@@ -373,7 +387,7 @@ class ProducerBase(ClusterConstructors, ABC):
         self._requester = Requester(session, self._driver, options, name="a ZmqRaftProducer")
         self._pipeline = Pipeline(self._requester)
         self._driver.post(session.follow_members)
-        warn_at_exit(self._pipeline)
+        wait_at_exit(self._pipeline)
 
     @property
     def closed(self) -> bool:
@@ -450,7 +464,7 @@ class ProducerBase(ClusterConstructors, ABC):
 
     async def _exit(self, error: BaseException | None) -> None:
         if os.getpid() != self._process_id or sys.is_finalizing():
-            return  # The updates belong to the parent, or `Pipeline.on_exit` has warned of them.
+            return  # The updates belong to the parent, or `Pipeline.on_exit` has reported them.
         if self._can_wait():
             await self._close(None, error)
         else:
@@ -460,6 +474,8 @@ class ProducerBase(ClusterConstructors, ABC):
         """Wait for the end of a sealed pipeline, or force it when time is up. Return the failure, if any."""
         pipeline = self._pipeline
         seconds = min(deadline - self._now(), math.inf if limit_s is None else limit_s)
+        if pipeline.pending_count:
+            self._requester.lift_window(min(seconds, EXIT_WAIT_S if in_signal_handler() else math.inf) - LIFT_LEAD_S)
         if not await self._wait(pipeline.closers, next(pipeline.numbers), seconds):
             self._driver.post(self._give_up)
             while not pipeline.has_outcome:

@@ -7,19 +7,20 @@ client too early. Only those futures are tracked. A call that waits for its own 
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import os
 import sys
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft._process import HANDLER_WAIT_S, SIGNAL_CHECK_INTERVAL_S, in_signal_handler
 from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.endings import EXIT_WAIT_S, end_block, warn_at_exit
+from zmqraft.client.io.endings import EXIT_WAIT_S, LIFT_LEAD_S, STALL_TIMEOUT_S, end_block, wait_at_exit
 from zmqraft.client.io.io_thread import RequestFuture, ThreadSignal, complete
 from zmqraft.client.io.requester import Requester
 from zmqraft.client.io.waiting import run
@@ -153,10 +154,12 @@ class Submissions:
 
     Args:
         owner_name: "client" or "peer".
+        lift_window: `Requester.lift_window` of the requester that sends the updates.
     """
 
-    def __init__(self, owner_name: str) -> None:
+    def __init__(self, owner_name: str, lift_window: Callable[[], None] = lambda: None) -> None:
         self._owner_name = owner_name
+        self._lift_window = lift_window
         self._process_id = os.getpid()
         self._numbers = itertools.count()
         self._pending: dict[int, Submitted] = {}
@@ -168,7 +171,12 @@ class Submissions:
         self._unreported_count = 0
         self._next_warning_at = -math.inf
         self._is_closed = False
-        warn_at_exit(self)
+        wait_at_exit(self)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this process still answers for the pending updates."""
+        return not self._is_closed and not self._is_forked()
 
     def track(self, future: _SubmittedT) -> _SubmittedT:
         """Track the future of a queued update, and return it. It may finish at any time."""
@@ -276,12 +284,57 @@ class Submissions:
                 return RequestTimeoutError(f"{problem}: no leader has accepted updates for {outage_s:g} s. {advice}")
             if now() > handler_deadline and in_signal_handler():
                 return RuntimeError(f"a signal handler cannot wait for more than {HANDLER_WAIT_S:g} s: {problem}")
+            self._lift_before(deadline, handler_deadline, now())
             if now() >= warn_at:
                 warn_at = math.inf
                 logger.warning("the end of a `with` block is waiting for %d update(s) to be applied", len(numbers))
             if not await self._wait_for(numbers[-1], signal, min(deadline, now() + SIGNAL_CHECK_INTERVAL_S)):
                 outage_s += SIGNAL_CHECK_INTERVAL_S
         return self._worst_error()
+
+    def finish_in_thread(self) -> None:
+        """Run `finish` in a thread that may block."""
+        run(self.finish(ThreadSignal(check_can_wait=lambda: None), time.monotonic))
+
+    async def finish(self, signal: Signal, now: Callable[[], float]) -> None:
+        """Wait for the updates that are pending now, as ``close()`` does, and raise if one of them may be lost.
+
+        Unlike the end of a block, this raises no error of an earlier or later update, and no rejection. The arguments
+        are those of `end_block`.
+        """
+        if not self.is_open or sys.is_finalizing():
+            return
+        if futures := [*self._pending.copy().values()]:
+            try:
+                await end_block(None, partial(self._wait_while_confirmed, futures, signal, now))
+            finally:
+                self._waits.pop(signal, None)
+
+    async def _wait_while_confirmed(
+        self, futures: Sequence[Submitted], signal: Signal, now: Callable[[], float], limit_s: float | None
+    ) -> BaseException | None:
+        """Wait until these futures are done, or none has finished for a while. Return the error to raise, if any."""
+        deadline = math.inf if limit_s is None else now() + limit_s
+        handler_deadline = now() + HANDLER_WAIT_S
+        # This counts waits instead of reading the clock, so that a pause of this process is not taken for a stall.
+        stalled_s = 0.0
+        while pending := [future.number for future in futures if future.number in self._pending]:
+            if now() >= deadline or stalled_s >= STALL_TIMEOUT_S or (now() > handler_deadline and in_signal_handler()):
+                return RequestTimeoutError(
+                    f"close() has stopped waiting for {len(pending)} submitted update(s), which may or may not be "
+                    "committed. To wait longer, wait for their futures first. To abandon them, call close(wait=False)"
+                )
+            self._lift_before(min(deadline, now() + STALL_TIMEOUT_S - stalled_s), handler_deadline, now())
+            await self._wait_for(pending[-1], signal, min(deadline, now() + SIGNAL_CHECK_INTERVAL_S))
+            stalled_s = stalled_s + SIGNAL_CHECK_INTERVAL_S if pending[0] in self._pending else 0.0
+        errors = [future.peek_error() for future in futures if not future.is_retrieved]
+        return next((error for error in errors if error is not None and not _is_committed(error)), None)
+
+    def _lift_before(self, deadline: float, handler_deadline: float, now: float) -> None:
+        """Lift the window if a wait is about to give up. The second deadline applies only in a signal handler."""
+        soon = now + LIFT_LEAD_S
+        if soon >= deadline or (soon >= handler_deadline and in_signal_handler()):
+            self.lift_window()
 
     async def _wait_for(self, number: int, signal: Signal, deadline: float) -> bool:
         """Wait for one update. Return False at the deadline."""
@@ -301,8 +354,8 @@ class Submissions:
         errors = [error for _, error in sorted(self._errors.copy().items())]
         return min(errors, key=_is_committed, default=None)
 
-    def close(self) -> None:
-        """Warn of the pending updates, which the owner is about to abandon. Idempotent."""
+    def close(self, level: int = logging.WARNING) -> None:
+        """Log the number of pending updates, which the owner is about to abandon. Idempotent."""
         if self._is_forked():
             return
         self._warn_of_unreported()
@@ -310,13 +363,29 @@ class Submissions:
             return
         self._is_closed = True
         if count := sum(not future.done() for future in self._pending.copy().values()):
-            logger.warning(
+            logger.log(
+                level,
                 "the %s stops with %d submitted update(s) pending, which may be lost; wait for their futures first",
                 self._owner_name,
                 count,
             )
 
-    on_exit = close
+    def progress(self) -> Iterator[int]:
+        """See `zmqraft.client.io.endings.Writer`."""
+        if not self.is_open:
+            return
+        for number in [*self._pending.copy()]:
+            while number in self._pending:
+                yield number
+
+    def lift_window(self) -> None:
+        """See `zmqraft.client.io.endings.Writer`."""
+        if self._pending and self.is_open:
+            self._lift_window()
+
+    def on_exit(self) -> None:
+        """See `zmqraft.client.io.endings.Writer`."""
+        self.close(logging.ERROR)
 
     def _is_forked(self) -> bool:
         """Return whether this is a copy in a child process. The updates then belong to the parent."""
