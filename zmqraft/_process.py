@@ -12,6 +12,7 @@ import gc
 import inspect
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -94,6 +95,18 @@ def is_multiprocessing_child() -> bool:
     return parent_process is not None and parent_process() is not None
 
 
+def is_sibling(process_id: int) -> bool:
+    """Return whether a process is known to have the same parent as this one. Only Linux reports that."""
+    parent_id = os.getppid()
+    if parent_id == 0:
+        return False  # The parent is outside of this container, so 0 may stand for any process.
+    try:
+        with open(f"/proc/{process_id}/status", "rb") as status:
+            return b"PPid:\t%d\n" % parent_id in status
+    except OSError:
+        return False
+
+
 # --- exit -------------------------------------------------------------------------------------------------------------
 
 
@@ -144,6 +157,30 @@ def check_interpreter() -> None:
 
 
 # --- signals ----------------------------------------------------------------------------------------------------------
+
+
+def make_sigterm_effective() -> None:
+    """Let SIGTERM end process 1, unless it has a handler. Linux would discard the signal; see kill(2).
+
+    A failed peer calls this before its "error" event, whose callbacks end the process with that signal.
+    """
+    if os.getpid() != 1:
+        return
+    import ctypes
+
+    # `signal.signal` works only in the main thread, and `signal.getsignal` misses the handlers of a server in C.
+    get_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+    if get_handler(signal.SIGTERM) is None:
+        # The handler's argument, the number of the signal, becomes the exit status.
+        ctypes.pythonapi.PyOS_setsig(signal.SIGTERM, ctypes.CDLL(None)._exit)
+
+
+def restore_default_action(number: int) -> None:
+    """Let a signal end the process, even if that is process 1. Only the main thread may call this."""
+    if os.getpid() == 1:
+        signal.signal(number, lambda *_: os._exit(128 + number))
+    else:
+        signal.signal(number, signal.SIG_DFL)
 
 
 def join(thread: threading.Thread) -> bool:

@@ -15,7 +15,7 @@ EFFECTS = {
     "`fork`": (["register_at_fork("], {"_process"}),
     "memory": (['"malloc_trim"'], {"connection_limits"}),
     "threads": (["daemon=False", "sched_setscheduler("], {"_logging", "sockets"}),
-    "signals": (["signal.signal(", "os.kill("], {"lifespan", "connection"}),
+    "signals": (["signal.signal(", "os.kill(", "PyOS_setsig("], {"lifespan", "connection", "_process"}),
     "overdue commands": (["PyThreadState_SetAsyncExc"], {"worker"}),
     "garbage collector": (["gc.disable(", "gc.freeze(", "gc.set_threshold("], {"_process"}),
     "C's `rand()`": (["srand("], {"binding"}),

@@ -11,6 +11,8 @@ import signal
 import sys
 from collections.abc import Sequence
 
+from zmqraft._process import restore_default_action
+
 __all__ = ["main"]
 
 
@@ -24,6 +26,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # then, a signal must end the process with the status of a clean shutdown.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: os._exit(0))
+    elif arguments is None and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        restore_default_action(signal.SIGTERM)  # As process 1 of a container, the command would ignore the signal.
     try:
         try:
             from zmqraft.cli.commands import run_command

@@ -16,7 +16,8 @@ import pytest
 import zmqraft.asyncio
 from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.process import Process
+from support.missing import linux_only
+from support.process import Process, program
 from zmqraft import KeyValue, Peer, ZmqRaft
 from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError
 from zmqraft.server.runtime import peer as runtime
@@ -88,6 +89,20 @@ def test_ctrl_c_ends_the_wait(tmp_path: Path) -> None:
         worker.stop(signal.SIGINT)
         assert worker.has_logged("KeyboardInterrupt")
         assert not worker.has_logged("Only one process")
+
+
+@linux_only("/proc/locks")
+@pytest.mark.parametrize("kind", ["blocking", "asyncio", "objects", "asyncio objects"])
+def test_waits_for_a_worker_of_the_same_server(tmp_path: Path, old_worker: Process, kind: str) -> None:
+    """Both workers are children of this process, as they are of gunicorn's master."""
+    with Process(sys.executable, program("new_worker"), kind, free_url(), tmp_path) as worker:
+        if "objects" in kind:
+            assert worker.readline() == "standby"
+        else:
+            worker.wait_until(lambda: sum("still waiting" in line for line in worker.log) >= 2, "repeated warnings")
+            assert worker.has_logged(f"process {old_worker.pid}")
+        old_worker.close()
+        assert worker.readline() == "runs"
 
 
 def test_second_peer_of_a_process_does_not_wait(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

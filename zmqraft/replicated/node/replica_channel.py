@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import Final
 
-from zmqraft._process import check_process
+from zmqraft._process import check_process, make_sigterm_effective
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.replicated.caller.calls import Channel, ChannelDriver, check_not_in_command
@@ -237,4 +237,5 @@ class ReplicaChannel(Channel):
             self.events.emit("leader", leader_id, reason)
         if self.node.phase is Phase.FAILED and not self._has_failed:
             self._has_failed = True
+            make_sigterm_effective()
             self.events.emit("error", self.node.error)

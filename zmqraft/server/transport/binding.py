@@ -18,7 +18,7 @@ from zmqraft._logging import get_logger
 from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.endpoints import Endpoint, endpoint_of
-from zmqraft.protocol.url import is_loopback, tcp_url
+from zmqraft.protocol.url import host_and_port, is_loopback, tcp_url
 
 logger = get_logger(__name__)
 
@@ -30,6 +30,8 @@ _OTHER_NAMES_TIMEOUT_S = 5.0
 _POLL_S = 0.005
 #: Errors that mean that the address or its family is not available on this machine.
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV)
+#: Errors of ``getifaddrs()`` after which libzmq retries, or binds without the list of interfaces.
+_TOLERATED_BY_LIBZMQ = (errno.ECONNREFUSED, errno.EINVAL, errno.EOPNOTSUPP)
 #: Replacements for unhelpful system error messages.
 _BIND_ERRORS = {
     zmq.EADDRINUSE: "another process uses this address, possibly a second peer with the same id",
@@ -140,8 +142,7 @@ def bind(
     errors = []
     for numeric_url in urls:
         listener.setsockopt(zmq.IPV6, int(_is_ipv6(numeric_url)))
-        # Raise if no descriptor is free, because libzmq aborts if it cannot list the network interfaces.
-        os.close(os.open(os.devnull, os.O_RDONLY))
+        _check_interfaces(numeric_url)
         try:
             listener.bind(numeric_url)
         except zmq.ZMQError as error:
@@ -155,6 +156,28 @@ def bind(
         if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
             raise ConfigurationError(_explain(url, errors[0])) from errors[0]
         yield from bind(listener, fallback, peer_urls, is_closing)
+
+
+def _check_interfaces(url: str) -> None:
+    """Raise if the network interfaces cannot be listed. libzmq lists them to bind ``url``, and would abort.
+
+    Raises:
+        OSError: No file descriptor is free.
+        ConfigurationError: A sandbox forbids netlink sockets.
+    """
+    os.close(os.open(os.devnull, os.O_RDONLY))
+    host, _ = host_and_port(url)
+    if host == "*":
+        return  # libzmq needs no list for this one.
+    libc = ctypes.CDLL(None, use_errno=True)
+    interfaces = ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(interfaces)) == 0:
+        libc.freeifaddrs(interfaces)
+    elif (number := ctypes.get_errno()) not in _TOLERATED_BY_LIBZMQ:
+        raise ConfigurationError(
+            f"cannot bind {url}: the network interfaces cannot be listed ({os.strerror(number)}); allow AF_NETLINK "
+            "sockets, as in RestrictAddressFamilies of a systemd unit"
+        )
 
 
 def _explain(url: str, error: zmq.ZMQError) -> str:

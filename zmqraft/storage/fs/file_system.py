@@ -17,6 +17,7 @@ from collections.abc import Hashable, Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
+from zmqraft._process import is_sibling
 from zmqraft._user_files import data_path
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
 from zmqraft.protocol.connections import check_platform, with_descriptor
@@ -449,24 +450,40 @@ class OsFileSystem(FileSystem):
         check_platform()
         # Read /proc/locks, because acquiring the lock even briefly could prevent a peer from starting.
         status = os.stat(path)
-        inode = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
+        device = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}"
+        return _lock_holders(status.st_ino).get(device)
+
+    def is_locked_by_sibling(self, path: str) -> bool:
+        """Return whether a process with the same parent as this one is known to have locked the directory ``path``."""
         try:
-            with open("/proc/locks", encoding="ascii") as locks:
-                lines = [line.split() for line in locks]
-        except OSError:  # not on Linux
-            return None
-        # A line looks like "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF", where 4711 is the PID. The line of a
-        # waiting process has "->" before "FLOCK", so it does not match. The slices tolerate short lines.
-        for fields in lines:
-            if fields[1:2] == ["FLOCK"] and fields[5:6] == [inode]:
-                return int(fields[4])
-        return None
+            # Ignore the device, because Btrfs reports different ones in `stat` and in /proc/locks.
+            holders = _lock_holders(os.stat(path).st_ino).values()
+        except OSError:
+            return False
+        return any(map(is_sibling, holders))
 
     def now_seconds(self) -> float:
         return time.time()
 
     def host_name(self) -> str:
         return socket.gethostname()
+
+
+def _lock_holders(inode: int) -> dict[str, int]:
+    """Return the PIDs that have locked a file with this inode number, by device. Only Linux reports them."""
+    try:
+        with open("/proc/locks", encoding="ascii") as locks:
+            lines = [line.split() for line in locks]
+    except OSError:
+        return {}
+    holders = {}
+    # A line looks like "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF", where 4711 is the PID. The line of a
+    # waiting process has "->" before "FLOCK", so it does not match.
+    for fields in lines:
+        match fields:
+            case [_, "FLOCK", _, _, pid, file, *_] if file.endswith(f":{inode}"):
+                holders[file.removesuffix(f":{inode}")] = int(pid)
+    return holders
 
 
 #: The default file system.
