@@ -182,7 +182,7 @@ class QuotaExceededError(DiskFullError):
 
 
 class ConfigUpdateRefusedError(RequestError):
-    """The leader rejected a membership change. Nothing was changed.
+    """A membership change was rejected. Nothing was changed.
 
     Attributes:
         name: The error type that the leader reported.
@@ -196,6 +196,16 @@ class ConfigUpdateRefusedError(RequestError):
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.name, self.reason), vars(self)
+
+
+class QuorumLossError(ConfigUpdateRefusedError):
+    """A membership change would leave too few members available, so the client has not sent it.
+
+    Its ``reason`` names the unavailable members.
+    """
+
+    def __str__(self) -> str:
+        return f"nothing was changed: {self.reason}; start or remove the unavailable peers first, or pass force=True"
 
 
 class ConfigUpdateInProgressError(RequestError):

@@ -9,9 +9,11 @@ import threading
 from typing import Any
 
 import zmqraft.asyncio
+from zmqraft.client.io import endings, submissions
 from zmqraft.errors import ClosedError
 
 kind, url = sys.argv[1:]
+endings.STALL_TIMEOUT_S = submissions.STALL_TIMEOUT_S = 0.1
 
 
 async def finished(value: Any) -> Any:

@@ -47,6 +47,7 @@ def test_errors_survive_pickling() -> None:
     """Celery and multiprocessing pickle the exception of a task. A pool hangs if it cannot be unpickled."""
     arguments = {
         errors.ConfigUpdateRefusedError: ("first", "second"),
+        errors.QuorumLossError: ("first", "second"),
         errors.EntriesCompactedError: (1, 5, 2),
         errors.ProducerError: ("first", [(None, b"data")]),
     }

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from support.clusters.both_clients import Clients
 from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, free_url
 from support.network.fake_peers import SECRET as FAKE_SECRET
-from support.network.fake_peers import FakePeers
-from zmqraft.client import ZmqRaftClient, ZmqRaftProducer
-from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError, NotSupportedError, RequestError
+from support.network.fake_peers import FakePeers, Frames
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftProducer
+from zmqraft.constants import PEER_STATUS
+from zmqraft.errors import (
+    ConfigUpdateInProgressError,
+    ConfigUpdateRefusedError,
+    ConfigurationError,
+    NotSupportedError,
+    RequestError,
+)
 from zmqraft.protocol import Protocols, decode_json
 from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
@@ -38,6 +46,96 @@ def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, st
             assert (await client.request_config()).peers == (("1", urls["1"]),)
 
     clients.run(scenario(), count_descriptors=False)
+
+
+def test_refuses_change_that_loses_quorum(clients: Clients, tmp_path: Path) -> None:
+    """The member has only just stopped, so the leader has still heard from it recently."""
+    with SteadyCluster(cluster_settings(tmp_path, 3)) as cluster:
+        cluster.wait_applied()
+        leader = cluster.leader()
+        running, stopped = (peer_id for peer_id in cluster.peers if peer_id != leader.id)
+
+        async def scenario() -> None:
+            async with clients.ZmqRaftClient(leader.url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+                cluster.peers.pop(stopped).close()
+                with pytest.raises(RequestError, match=rf"1 of 2 members.*{stopped} \(no response\).*force=True"):
+                    await client.remove_member(running)
+                assert len((await client.request_config()).peers) == 3
+                await client.remove_member(stopped)
+                assert dict((await client.request_config()).peers).keys() == {leader.id, running}
+
+        clients.run(scenario(), count_descriptors=False)
+
+
+def accept_changes(peers: FakePeers) -> None:
+    peers["1"].script[b"&"] = lambda _: [Protocols.CONFIG_UPDATE.encode_response(1, 9)]
+
+
+def report_contacts(peers: FakePeers, contact: Callable[[], tuple[int, float]]) -> None:
+    """Make "1" a zmqraft leader. ``contact`` returns its term, and the seconds since it has heard from "3"."""
+
+    def status(_: Frames) -> list[Frames]:
+        term, seconds = contact()
+        followers = {"2": {"contactSeconds": 0.0}, "3": {"contactSeconds": seconds}}
+        fields = {"id": "1", "state": "Leader", "currentTerm": term, "followers": followers, "rejections": {}}
+        return [Protocols.PEER_STATUS.encode_response(fields)]
+
+    peers.is_zmqraft = True
+    peers["1"].script[PEER_STATUS] = status
+
+
+def test_zmq_raft_leader_needs_a_quorum_too(clients: Clients, scripted: FakePeers) -> None:
+    accept_changes(scripted)
+    scripted["3"].silent = True
+
+    def keep_1_and_3(members: dict[str, str]) -> dict[str, str]:
+        return {peer_id: members[peer_id] for peer_id in "13"}
+
+    async def scenario() -> None:
+        async with clients.ZmqRaftClient(scripted["1"].url, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            for change in (
+                partial(client.remove_member, "2"),
+                partial(client.add_member, "4", free_url()),
+                partial(client.change_members, keep_1_and_3),
+            ):
+                scripted["1"].received.clear()
+                with pytest.raises(ConfigUpdateRefusedError, match=r"3 \(no response\)"):
+                    await change(timeout=6)
+                assert scripted["1"].count(b"&") == 0
+                assert await change(force=True) == 9
+            assert await client.remove_member("3") == 9
+            assert await client.request_config_update(None, keep_1_and_3(dict(scripted.peer_list)).items()) == 9
+
+    clients.run(scenario())
+
+
+@pytest.mark.quick
+def test_client_need_not_reach_slow_members(scripted: FakePeers) -> None:
+    """What counts is that the leader reaches them, even after a long silence."""
+    accept_changes(scripted)
+    scripted["2"].silent = scripted["3"].silent = True
+    report_contacts(scripted, lambda: (1, 60.0 if scripted["1"].count(PEER_STATUS) < 5 else 0.0))
+    with ZmqRaftClient(scripted["1"].url, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S) as client:
+        assert client.remove_member("2") == 9
+    assert scripted["1"].count(PEER_STATUS) >= 5
+
+
+def test_election_is_no_contact(scripted: FakePeers) -> None:
+    """A new leader reports its election as the last contact with each follower."""
+    accept_changes(scripted)
+    reports = iter([(1, 60.0), (2, 0.0)])
+    report_contacts(scripted, lambda: next(reports, (2, 60.0)))
+    client = ZmqRaftClient(scripted["1"].url, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S)
+    with client, pytest.raises(ConfigUpdateRefusedError, match="1 of 2 members"):
+        client.remove_member("2")
+
+
+def test_tunnel_to_zmq_raft_leader_proves_nothing(scripted: FakePeers) -> None:
+    accept_changes(scripted)
+    members = [[peer_id, free_url()] for peer_id in "123"]
+    scripted["1"].script[b"^"] = lambda _: [Protocols.REQUEST_CONFIG.encode_response(True, "1", members)]
+    with ZmqRaftPeerClient(scripted["1"].url, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S) as client:
+        assert client.remove_member("2") == 9
 
 
 def test_transfers_leadership(clients: Clients, urls: dict[str, str]) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote
 
+from zmqraft.client.io.quorum_check import quorum_error
 from zmqraft.config.settings import PeerAddress
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import parse_url, split_key
@@ -78,22 +79,7 @@ class MemberChange:
                     f"{peer_id!r} at {url} {LEADS_OTHER_CLUSTER}; check the address. If you no longer need that "
                     "cluster, restart the peer with an empty data directory and the current members as its peers"
                 )
-        # Committing the change takes a quorum of the new members, and a quorum of the old members.
-        new_ids = list(dict(self.after))
-        if error := quorum_error(new_ids, problems):
-            return f"after the change, {error}"
-        old_ids = list(dict(self.before))
-        return quorum_error(old_ids, problems)
-
-
-def quorum_error(ids: Sequence[str], problems: Mapping[str, str]) -> str:
-    """Return a message if no quorum of these members is available, or ""."""
-    unavailable = [f"{peer_id} ({problems[peer_id]})" for peer_id in ids if problems[peer_id]]
-    quorum = len(ids) // 2 + 1
-    available = len(ids) - len(unavailable)
-    if available >= quorum:
-        return ""
-    return f"{available} of {len(ids)} members available, {quorum} required; unavailable: {', '.join(unavailable)}"
+        return quorum_error(dict(self.before), dict(self.after), problems)
 
 
 def describe_peers(peers: Peers) -> str:
