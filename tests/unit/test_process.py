@@ -16,7 +16,7 @@ EFFECTS = {
     "memory": (['"malloc_trim"'], {"connection_limits"}),
     "threads": (["daemon=False", "sched_setscheduler("], {"_logging", "sockets"}),
     "signals": (["signal.signal(", "os.kill(", "PyOS_setsig("], {"lifespan", "connection", "_process"}),
-    "overdue commands": (["PyThreadState_SetAsyncExc"], {"worker"}),
+    "overdue commands": (["PyThreadState_SetAsyncExc"], {"interrupt"}),
     "garbage collector": (["gc.disable(", "gc.freeze(", "gc.set_threshold("], {"_process"}),
     "C's `rand()`": (["srand("], {"binding"}),
     "logging": (["addFilter(", "filters.insert("], {"_logging", "server"}),

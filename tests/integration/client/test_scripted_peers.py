@@ -121,7 +121,7 @@ class TestFailover:
                 with pytest.raises(error_type) as caught:
                     await call()
                 assert caught.value.request_id == request_id
-            await client.close()
+            await client.close(wait=False)
 
         for message_type in (REQUEST_UPDATE, CONFIG_UPDATE):
             scripted["1"].script[message_type] = lambda _: [[DENIED, b"no"]]
@@ -336,7 +336,7 @@ class TestLimits:
             first = await client.submit_update(b"first")
             waiting = asyncio.ensure_future(client.submit_update(b"second"))
             await asyncio.sleep(0.01)
-            await client.close()
+            await client.close(wait=False)
             for future in (first, waiting):
                 with pytest.raises(ClosedError):
                     await future

@@ -108,11 +108,11 @@ class SteadyCluster(contextlib.ExitStack):
     def add(self, settings: Settings, machine: Any = None, **factories: Any) -> ZmqRaft:
         """Start a peer, after closing the previous one with its id. ``factories`` are those of `build_peer`."""
         if settings.id in self.peers:
-            self.peers[settings.id].close()
+            self.peers[settings.id].close(wait=False)
         if machine is not None:
             factories["state_machine"] = lambda _: machine
         peer = build_peer(steady(settings), **factories)
-        self.callback(peer.close)  # No flush, because a test may end without a quorum.
+        self.callback(peer.close, wait=False)  # No flush, because a test may end without a quorum.
         peer.start()
         self.peers[peer.id] = peer
         return peer
@@ -121,7 +121,7 @@ class SteadyCluster(contextlib.ExitStack):
         """Return a new client of the peers that have been started."""
         urls = [peer.url for peer in self.peers.values()]
         client = ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=WAIT_TIMEOUT_S)
-        self.callback(client.close)
+        self.callback(client.close, wait=False)
         return client
 
     def leader(self) -> ZmqRaft:

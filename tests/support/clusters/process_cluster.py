@@ -175,7 +175,7 @@ class ProcessCluster(contextlib.ExitStack):
     def client(self) -> ZmqRaftClient:
         """Return a client that is closed with the cluster."""
         client = ZmqRaftClient(self.endpoints, secret=SECRET, keys=self._client_key, timeout=2 * WAIT_TIMEOUT_S)
-        self.callback(client.close)  # No flush, because a test may end without a quorum.
+        self.callback(client.close, wait=False)  # No flush, because a test may end without a quorum.
         return client
 
     def peer_client(self, peer_id: str) -> ZmqRaftPeerClient:

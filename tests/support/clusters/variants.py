@@ -280,5 +280,6 @@ class Cluster(SteadyCluster):
             opened = _Blocking(self._loop.call(factory, *args, **kwargs), self._loop)
         else:
             opened = factory(*args, **kwargs)
-        self.callback(opened.close)
+        # A test may end without a quorum. A producer has no such option.
+        self.callback(lambda: opened.close() if hasattr(opened, "flush") else opened.close(wait=False))
         return opened

@@ -210,8 +210,8 @@ def test_state_machine_that_becomes_slow_and_fast_again() -> None:
 def test_lifted_window_sends_everything() -> None:
     leader = Leader(0.002)
     importer = Importer(leader)
-    importer.driver.session.lift_window(leader.now + 1)
     leader.run(0.9)
     assert leader.last_index < 1000
+    importer.driver.session.lift_window(leader.now)
     leader.run(0.2)
     assert leader.last_index >= IN_FLIGHT_MAX

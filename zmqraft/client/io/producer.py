@@ -474,13 +474,19 @@ class ProducerBase(ClusterConstructors, ABC):
         """Wait for the end of a sealed pipeline, or force it when time is up. Return the failure, if any."""
         pipeline = self._pipeline
         seconds = min(deadline - self._now(), math.inf if limit_s is None else limit_s)
-        if pipeline.pending_count:
-            self._requester.lift_window(min(seconds, EXIT_WAIT_S if in_signal_handler() else math.inf) - LIFT_LEAD_S)
-        if not await self._wait(pipeline.closers, next(pipeline.numbers), seconds):
+        # `_wait` ends an unlimited wait only in a signal handler.
+        if await self._wait(pipeline.closers, next(pipeline.numbers), seconds - LIFT_LEAD_S):
+            return self._outcome()
+        pipeline.lift_window()
+        if not await self._wait(pipeline.closers, next(pipeline.numbers), min(seconds, LIFT_LEAD_S)):
             self._driver.post(self._give_up)
             while not pipeline.has_outcome:
                 await self._wait(pipeline.closers, next(pipeline.numbers), math.inf)
-        return None if pipeline.failure is None else _own_copy(pipeline.failure)
+        return self._outcome()
+
+    def _outcome(self) -> ProducerError | None:
+        failure = self._pipeline.failure
+        return None if failure is None else _own_copy(failure)
 
     def _give_up(self, _now: float) -> None:
         problem = self._requester.session.explain()

@@ -121,9 +121,9 @@ class Requester:
         self.driver.call(partial(self.session.start, request))
         return future
 
-    def lift_window(self, delay_s: float = 0.0) -> None:
-        """After this many seconds, send the updates that wait for the leader's state machine. Thread-safe."""
-        self.driver.post(lambda now: self.session.lift_window(now + delay_s))
+    def lift_window(self) -> None:
+        """Send the updates that wait for the leader's state machine. Thread-safe."""
+        self.driver.post(self.session.lift_window)
 
     def close(self, error: ClosedError | None = None) -> None:
         """Close the sockets, and fail the pending calls with ``error``. Idempotent."""

@@ -50,9 +50,8 @@ class UpdateOrder:
         """Return when the first unsent request may be sent, or infinity if it must wait for a reply."""
         if not self.unsent or len(self.sent) >= min(self._message_count_max, self.sent_max):
             return math.inf
-        if self.window.count < self.window.size:
-            return self._resume_at
-        return max(self._resume_at, self.window.lifts_at)
+        window = self.window
+        return self._resume_at if window.count < window.size or window.is_lifted else math.inf
 
     def take_ticket(self, request: UpdateRequest) -> bytes:
         """Mark the first unsent request as sent, and return its ticket."""

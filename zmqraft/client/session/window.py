@@ -37,8 +37,8 @@ class UpdateWindow:
         self.count = 0
         #: No batch is sent while `count` is at least this.
         self.size: float = SIZE_MIN
-        #: The time from which the window limits nothing, because the client is about to end.
-        self.lifts_at = math.inf
+        #: Whether the window limits nothing, because the client is about to end.
+        self.is_lifted = False
         #: Whether a request for the leader's `LogInfo` is pending.
         self.is_checking = False
         # The fraction of the leader's pending entries that wait for the state machine, and not for a disk or a quorum.
@@ -51,9 +51,10 @@ class UpdateWindow:
         self._slowest_s = 0.0
         self._slowest_at = -math.inf
 
-    def batch_count_max(self, now: float) -> float:
-        """Return how many updates the next batch may have."""
-        return math.inf if now >= self.lifts_at else max(self.size // _BATCH_COUNT_MIN, 1)
+    @property
+    def batch_count_max(self) -> float:
+        """How many updates the next batch may have."""
+        return math.inf if self.is_lifted else max(self.size // _BATCH_COUNT_MIN, 1)
 
     def on_confirm(self, request: Request, now: float) -> None:
         """Resize the window by how long the leader has taken to confirm a request."""
