@@ -150,3 +150,13 @@ def test_producer_that_stops_waiting_leaves_no_update_unsent() -> None:
         finally:
             may_finish.set()
         wait_for(lambda: logged(cluster) == [*range(COUNT)], "all updates")
+
+
+def test_update_that_fails_during_the_exit_is_logged(tmp_path: Path) -> None:
+    code = f"""
+import tempfile, zmqraft
+client = zmqraft.ZmqRaftClient("{free_url()}", timeout=0.5)
+directory = tempfile.TemporaryDirectory()  # From its exit hook on, weakref calls no finalizer.
+client.submit_update(b"event")
+"""
+    assert "nobody has retrieved" in run_process(sys.executable, "-c", code, cwd=tmp_path).stderr

@@ -385,6 +385,12 @@ class Submissions:
 
     def on_exit(self) -> None:
         """See `zmqraft.client.io.endings.Writer`."""
+        # The finalizers of the futures may no longer run, so they cannot report what has failed during the last wait.
+        lost = [number for number, error in self._errors.copy().items() if number >= 0 and not _is_committed(error)]
+        if lost and self.is_open:
+            errors = [self._errors.pop(number, None) for number in lost]
+            message = "%d submitted update(s) have failed, and nobody has retrieved their errors; the first is %r"
+            logger.error(message, len(errors), errors[0])
         self.close(logging.ERROR)
 
     def _is_forked(self) -> bool:

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
@@ -69,7 +69,7 @@ from zmqraft.replicated.messages import (
     refusal,
 )
 from zmqraft.replicated.store import gaps, timers
-from zmqraft.replicated.store.records import Space, Store, WriteSet
+from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import (
     SCHEMAS,
 )
@@ -84,10 +84,12 @@ _ENTRY_SIZE: Final = 256 * 1024
 _ENTRY_SECONDS: Final = 0.005
 #: Seconds for which one batch may run. Its remaining calls are then skipped, so that other callers get their turn.
 _SLICE_SECONDS: Final = 0.05
-#: While timers are overdue, they get this many seconds for each second that commands have run. One command can create
-#: thousands of timers or expiring keys, which would otherwise pile up.
+#: Overdue timers get this many seconds for each second in which commands have added to their work. One command can
+#: create thousands of timers or expiring keys, which would otherwise pile up.
 _TIMER_TIME_FACTOR: Final = 2
-#: The most seconds for which commands, including the renewals of leases, wait because of that.
+#: The most seconds that they get for each added record. So a command that is merely slow earns them nothing.
+_TIMER_SECONDS_PER_RECORD: Final = 0.001
+#: The most seconds that they get for one round. Commands, including the renewals of leases, wait meanwhile.
 _TIMER_CREDIT_MAX: Final = 2.0
 #: The least seconds that each run of the timers counts as, so that the credit ends even if the clock is coarse.
 _TIMER_RUN_MIN: Final = 0.001
@@ -171,6 +173,12 @@ class ExecutorHost(NamedTuple):
     spare_size: Callable[[], float]
     #: Returns the bytes of uncommitted entries for which the disks have room.
     pending_size_max: Callable[[], float] = lambda: math.inf
+
+
+def _added_timer_work(before: Mapping[str, Space], after: Mapping[str, Space], due_objects: Container[str]) -> int:
+    """Return the number of new timers, and of new records in objects whose timers are due, such as expiring keys."""
+    names = [name for name in after if name == timers.TIMERS or name.partition(".")[0] in due_objects]
+    return sum(max(after[name].length - before.get(name, EMPTY).length, 0) for name in names)
 
 
 class Executor:
@@ -302,6 +310,7 @@ class Executor:
             yield from self._migrate()
 
         self._host.refill(self.inbox)
+        earlier_spaces = current.spaces
         commands_seconds = 0.0
         while self._timer_credit <= 0 and (self.inbox or self._host.refill(self.inbox)):
             request = self.inbox.popleft()
@@ -324,7 +333,7 @@ class Executor:
             or self._schedules != [*map(current.spaces.get, _SCHEDULES)]
         )
         if needs_maintenance:
-            yield from self._maintain(now, commands_seconds)
+            yield from self._maintain(now, commands_seconds, earlier_spaces)
 
         needs_tick = now >= self._tick_at and current.space(timers.LEASES).length
         is_stale = current.time_us >= current.store.time_us + _IDLE_MAX_US
@@ -340,12 +349,16 @@ class Executor:
         if self._timer_credit and not self.has_backlog:
             self._timer_credit = 0.0
 
-    def _maintain(self, now: float, commands_seconds: float) -> Steps[None]:
-        """Do the maintenance of a round whose commands have run for ``commands_seconds``."""
+    def _maintain(self, now: float, commands_seconds: float, earlier_spaces: Mapping[str, Space]) -> Steps[None]:
+        """Do the maintenance of a round whose commands have run for ``commands_seconds``, on ``earlier_spaces``."""
+        spaces = self._round.spaces
         started_at = self._services.now()
         yield from self._timers.run(now)
         used = max(self._services.now() - started_at, _TIMER_RUN_MIN)
         earned = min(_TIMER_TIME_FACTOR * commands_seconds, _TIMER_CREDIT_MAX)
+        if earned > used:
+            added_count = _added_timer_work(earlier_spaces, spaces, self._timers.due_objects)
+            earned = min(earned, added_count * _TIMER_SECONDS_PER_RECORD)
         self._timer_credit = max(self._timer_credit + earned - used, 0.0)
         if now >= self._sweep_at:
             self._sweep(now)

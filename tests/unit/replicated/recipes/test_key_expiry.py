@@ -94,6 +94,30 @@ def test_expiry_keeps_up_with_batched_writes(monkeypatch: pytest.MonkeyPatch) ->
     assert 400 <= max(proposal.store.space("KeyValue._items").length for proposal in leader.proposals) <= 1000
 
 
+def test_slow_commands_do_not_wait_longer_for_unrelated_timers() -> None:
+    class Slow(Replicated):
+        @command
+        def schedule(self) -> None:
+            for _ in range(1000):
+                self.call_later(0.01, self.take, 0.005)
+
+        @command
+        def take(self, seconds: float) -> None:
+            leader.wall_us += round(seconds * 1e6)
+            durations.append(seconds)
+
+    durations: list[float] = []
+    leader = Leader(slow := Slow())
+    _, session_id = leader.request(OpenSession(), WRITER)
+    leader.apply(slow.schedule)
+    for number in range(1, 6):
+        batch = Commands(session_id, number, member_id=None, calls=[leader.invocation(slow.take, 0.3)])
+        leader.executor.inbox.append(PendingRequest(batch, WRITER, route=None, reply=lambda _: None, size=0))
+    leader.run()
+    assert len(durations) == 1005
+    assert durations[:50].count(0.3) == 5
+
+
 def test_matches_model(seed: int) -> None:
     leader, random = Leader(kv := KeyValue()), Random(seed)
     model: dict[str, tuple[int, float]] = {}
