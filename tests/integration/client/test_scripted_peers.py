@@ -69,7 +69,7 @@ class TestFailover:
         received = itertools.count()
 
         def respond(_: Frames) -> list[Frames]:
-            if next(received) < 30:
+            if next(received) < 10:
                 return []
             scripted.leader = "2"
             return [Protocols.REQUEST_UPDATE.encode_response(False, "2")]

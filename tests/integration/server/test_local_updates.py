@@ -174,7 +174,7 @@ def test_timeout_and_cancellation(tmp_path: Path) -> None:
         assert cancelled.cancel()
         wait_for(lambda: not alone._host.local_updates.pending, "nothing to wait for")
         waiting = alone.submit(b"1")
-        alone.close()
+        alone.close(wait=False)
     with pytest.raises(ClosedError):
         waiting.result(WAIT_TIMEOUT_S)
 
