@@ -14,7 +14,7 @@ for name in "${selected[@]}"; do
   fi
   enabled[$name]=1
   case $name in
-    style | types | packages | simulator | comparison | wheel | wheel_speed | abi3 | arm64 | macos | upgrade) ;;
+    style | types | packages | simulator | comparison | wheel | wheel_speed | abi3 | arm64 | macos) ;;
     *) enabled[system_packages]=1 ;;
   esac
 done

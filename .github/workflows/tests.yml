@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-          # `.ci/weekly` takes the previous release from the history.
+          # `.ci/run` takes the previous release from the history.
           fetch-depth: 0
       - uses: actions/setup-node@v6
         with:

@@ -41,8 +41,11 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.status import ENTRIES, SECONDS, planned
 from zmqraft.server.runtime import parts
 from zmqraft.server.transport import auth
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX
+from zmqraft.storage.log import store_log
 from zmqraft.storage.log.checksum_segment import FileState
+from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import _RECEIVED_SUFFIX, NEXT_SUFFIX
 from zmqraft.storage.log.stored_snapshots import StoredSnapshots, StoreGuard
 
@@ -193,6 +196,13 @@ def _small_files(directory: Path) -> Samples:
         yield f"{key} in a SnapshotStore", value
     snapshots.begin(4, 2, SnapshotContext())([bytes(3 << 19)])
     yield "sizes in a SnapshotStore", {key: len(value) for key, value in sorted(store.items())}
+
+    (moved := directory / "moved").mkdir()
+    files.OTHER_PATHS.record(OS_FILE_SYSTEM, str(moved))
+    for path in moved.iterdir():
+        yield path.name, path.read_text().replace(str(moved), "/golden")
+    yield "marker of a log that a snapshot replaces", LogDirectory(OS_FILE_SYSTEM, "log")._replaced_path
+    yield "marker of a LogStore with entries", store_log._MARKER
 
 
 def _backends() -> Samples:
