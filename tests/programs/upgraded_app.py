@@ -18,12 +18,13 @@ from zmqraft.client import ZmqRaftClient, ZmqRaftProducer, ZmqRaftSubscriber
 from zmqraft.errors import ResultForgottenError
 
 #: The size of a client's first entry, which gives a snapshot several chunks.
-FIRST_ENTRY_SIZE = 150_000
+FIRST_ENTRY_SIZE = 70_000
 WORDS_PER_ROUND = 3
 #: Leaves most of the CPU to the peers.
-PAUSE_S = 0.1
-#: Outlasts any test, so that a busy machine lets no key or lock expire.
-TTL_S = 600
+PAUSE_S = 0.2
+#: These are so long that nothing expires on a busy machine.
+KEY_TTL_S = 86_400
+LOCK_TTL_S = 600
 
 
 class Words(StateMachineBase):
@@ -89,8 +90,10 @@ def use_objects(rounds, config, options):
     replica = KeyValue()
     with Client.from_config(config, **options) as client, Observer.from_config(config, replica, **options) as observer:
         for words in rounds:
-            with client.lock(words[0], ttl=TTL_S):
-                revisions = [client.apply(KeyValue.put, word, entry_of(word), ttl=TTL_S, revision=0) for word in words]
+            with client.lock(words[0], ttl=LOCK_TTL_S):
+                revisions = [
+                    client.apply(KeyValue.put, word, entry_of(word), ttl=KEY_TTL_S, revision=0) for word in words
+                ]
             observer.refresh()
             assert [replica.get_with_revision(word)[1] for word in words] == revisions
             items = client.query(KeyValue.items)

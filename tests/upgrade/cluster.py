@@ -6,6 +6,7 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -153,14 +154,13 @@ class UpgradedCluster(ProcessCluster):
         self.check_writes()
         index = max(self.status(each)["commitIndex"] for each in self.running)
         for peer_id in self.running:
+            wait_for(partial(self._has_applied, peer_id, index), f"{peer_id} to apply entry {index}")
 
-            def has_caught_up(peer_id: str = peer_id) -> bool:
-                status = self.status(peer_id)
-                assert not status["diverged"], f"{peer_id} has an alarm: {status['diverged']}"
-                assert "malformed message" not in status["dropped"], f"{peer_id} has dropped {status['dropped']}"
-                return status["admission"] is None and status["lastApplied"] >= index
-
-            wait_for(has_caught_up, f"{peer_id} to apply entry {index}")
+    def _has_applied(self, peer_id: str, index: int) -> bool:
+        status = self.status(peer_id)
+        assert not status["diverged"], f"{peer_id} has an alarm: {status['diverged']}"
+        assert "malformed message" not in status["dropped"], f"{peer_id} has dropped {status['dropped']}"
+        return status["admission"] is None and status["lastApplied"] >= index
 
     def _print_logs(self) -> None:
         """Print the end of each log, which pytest shows if the test has failed."""

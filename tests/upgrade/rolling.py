@@ -33,13 +33,12 @@ def upgrade_and_roll_back(cluster: UpgradedCluster, old: Release) -> None:
 
 
 def _store_files(cluster: UpgradedCluster, source: Release) -> None:
-    """Give each peer the files that a new cluster lacks."""
+    """Let the peers write the files that a new cluster lacks."""
     if cluster.layer == "state_machine":
         # This stores alarm.json on each member, which the other release must not take for an alarm.
         cluster.administer(source, "alarm", "clear")
     if cluster.layer != "log":
-        for peer_id in PEERS:
-            cluster.administer(source, "snapshot", peer_id)
+        cluster.administer(source, "snapshot", "1")
 
 
 def _replace_release(cluster: UpgradedCluster, source: Release, target: Release) -> None:

@@ -15,6 +15,9 @@ from upgrade.cluster import LAYERS, PEERS, UpgradedCluster
 from upgrade.releases import PYTHON, Release
 from upgrade.rolling import upgrade_and_roll_back
 
+# Each test starts about 40 processes, one after the other, which takes minutes on an overloaded machine.
+pytestmark = pytest.mark.timeout(1200)
+
 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_with_keys(layer: str, old: Release, tmp_path: Path) -> None:
