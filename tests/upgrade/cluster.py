@@ -160,7 +160,8 @@ class UpgradedCluster(ProcessCluster):
         status = self.status(peer_id)
         assert not status["diverged"], f"{peer_id} has an alarm: {status['diverged']}"
         assert "malformed message" not in status["dropped"], f"{peer_id} has dropped {status['dropped']}"
-        return status["admission"] is None and status["lastApplied"] >= index
+        is_following = status["replica"] is None or status["replica"]["problem"] is None
+        return status["admission"] is None and is_following and status["lastApplied"] >= index
 
     def _print_logs(self) -> None:
         """Print the end of each log, which pytest shows if the test has failed."""
