@@ -10,7 +10,15 @@ from typing import Any
 
 import click
 
-from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options, standard_input
+from zmqraft.cli.options import (
+    IS_IN_SCRIPT,
+    ClusterAddress,
+    OrderedGroup,
+    cluster_options,
+    json_option,
+    peer_options,
+    standard_input,
+)
 from zmqraft.cli.output import Output, encode_data, to_json
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.config.settings import Settings
@@ -68,8 +76,8 @@ def run(settings: Settings) -> int:
 def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
     """Print the value of KEY.
 
-    A file or a pipe gets exactly the stored text or bytes, without an added newline. Any other value is printed as a
-    line of JSON. Exits with 1 if KEY does not exist.
+    A file or a pipe gets exactly the stored text or bytes, without an added newline, except in the console. Any
+    other value is printed as a line of JSON. Exits with 1 if KEY does not exist.
     """
     with _client(cluster, path) as client:
         value, revision = client.query(KeyValue.get_with_revision, key)
@@ -78,7 +86,7 @@ def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
     output = Output()
     if as_json:
         output.json({"key": key, "revision": revision, **_json_fields(value)})
-    elif isinstance(value, str | bytes):
+    elif isinstance(value, str | bytes) and not IS_IN_SCRIPT.get():
         output.value(_as_bytes(value))
     else:
         output.line(_as_bytes(value))

@@ -71,12 +71,21 @@ def test_arguments_arrive_unchanged(store: tuple[Client, Path], typed: str, valu
     assert client.query(KeyValue.get, "key") == value
 
 
-@pytest.mark.parametrize("typed", [r"C:\new", r"\\host", "\\", '{"a":1}', "rock'n'roll", "O'Brien"])
+@pytest.mark.parametrize(
+    "typed", [r"C:\new", r"\\host", "\\", '{"a":1}', "rock'n'roll", "O'Brien", 'name="x"', "'it''s'"]
+)
 def test_refuses_word_that_would_lose_characters(store: tuple[Client, Path], typed: str) -> None:
     client, config = store
     result = run_command("console", "-c", config, input=f"kv put refused {typed}\n".encode())
     assert_fails_in_one_line(result, typed, "in quotes")
     assert client.query(KeyValue.get, "refused") is None
+
+
+def test_values_are_separate_lines(store: tuple[Client, Path]) -> None:
+    client, config = store
+    client.apply(KeyValue.put, "line", "value")
+    result = run_command("console", "-c", config, input=b"kv get line\nkv get line\n")
+    assert result.stdout == b"value\nvalue\n"
 
 
 @pytest.mark.parametrize("line", ["kv put unset", "log append", "alarm check -"])
