@@ -204,8 +204,9 @@ class QuorumLossError(ConfigUpdateRefusedError):
     Its ``reason`` names the unavailable members.
     """
 
-    def __str__(self) -> str:
-        return f"nothing was changed: {self.reason}; start or remove the unavailable peers first, or pass force=True"
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(name, reason)
+        self.args = (f"nothing was changed: {reason}; start or remove the unavailable peers first, or pass force=True",)
 
 
 class ConfigUpdateInProgressError(RequestError):

@@ -43,6 +43,10 @@ def test_handles_deep_nesting_and_huge_integers() -> None:
     assert "int" in shown(10**5000)
 
 
+def test_quorum_loss_does_not_blame_the_leader() -> None:
+    assert "leader" not in repr(errors.QuorumLossError("Error", "1 of 2 members available"))
+
+
 def test_errors_survive_pickling() -> None:
     """Celery and multiprocessing pickle the exception of a task. A pool hangs if it cannot be unpickled."""
     arguments = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -11,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from support.clusters.both_clients import Clients
-from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
-from support.command import WAIT_TIMEOUT_S, free_url
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, key_of_peer, wait_for
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, run_command
 from support.network.fake_peers import SECRET as FAKE_SECRET
 from support.network.fake_peers import FakePeers, Frames
+from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftProducer
 from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import (
@@ -22,9 +24,11 @@ from zmqraft.errors import (
     ConfigUpdateRefusedError,
     ConfigurationError,
     NotSupportedError,
+    QuorumLossError,
     RequestError,
 )
 from zmqraft.protocol import Protocols, decode_json
+from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 
@@ -67,6 +71,65 @@ def test_refuses_change_that_loses_quorum(clients: Clients, tmp_path: Path) -> N
         clients.run(scenario(), count_descriptors=False)
 
 
+def test_member_with_lost_data_is_unavailable(tmp_path: Path) -> None:
+    """It responds to the leader, but does not count toward commits."""
+    settings = {each.id: each for each in cluster_settings(tmp_path, 3)}
+    with SteadyCluster(settings.values()) as cluster:
+        cluster.wait_applied()
+        leader, client = cluster.leader(), cluster.client()
+        healthy, stale = (peer_id for peer_id in cluster.peers if peer_id != leader.id)
+        directory = settings[stale].data.directory
+        cluster.peers[stale].close()
+        shutil.copytree(directory, tmp_path / "copy")
+        cluster.add(settings[stale])
+        index = client.request_update(None, b"data")
+        progress = leader.engine.raft.progress[stale]
+        wait_for(lambda: progress.match >= index, "the acknowledgment")
+        cluster.peers[stale].close()
+        shutil.rmtree(directory)
+        shutil.move(tmp_path / "copy", directory)
+        cluster.add(settings[stale])
+        wait_for(lambda: progress.has_lost_data, "the leader to notice")
+
+        result = run_command("member", "remove", healthy, "--dry-run", "-u", leader.url, "--secret", SECRET.decode())
+        assert_fails_in_one_line(result, f"{stale} (has lost data")
+        with pytest.raises(QuorumLossError, match="has lost data"):
+            client.remove_member(healthy)
+        client.remove_member(stale)
+
+
+@pytest.mark.parametrize("changed", ["key", "address", "key of the leader"])
+def test_member_must_respond_at_its_new_url(tmp_path: Path, changed: str) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    new_key = key_of_peer(keys / "new").public
+    with SteadyCluster(cluster_settings(tmp_path, 2, keys=keys)) as cluster:
+        cluster.wait_applied()
+        leader, client = cluster.leader(), cluster.client(keys / "admin")
+        members = dict(client.request_config().peers)
+        (peer_id,) = {leader.id} if changed == "key of the leader" else members.keys() - {leader.id}
+        address, key = split_key(members[peer_id])
+        url = with_key(free_url(), key) if changed == "address" else with_key(address, new_key)
+        with pytest.raises(QuorumLossError, match=rf"1 of 2 members.*{peer_id} \(no response\)"):
+            client.change_members(lambda old: {**old, peer_id: url}, timeout=6)
+        assert dict(client.request_config().peers) == members
+
+
+def test_member_that_has_its_new_key_is_available(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    new_key = key_of_peer(keys / "new")
+    (settings,) = cluster_settings(tmp_path, 1, keys=keys)
+    url = with_key(settings.url, new_key.public)
+    with SteadyCluster([settings]) as cluster:
+        cluster.wait_applied()
+        cluster.add(replace(settings, peers=(replace(settings.peers[0], url=url),), keys=new_key))
+        with ZmqRaftPeerClient(url, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as client:
+            wait_for(lambda: client.request_config().is_leader, "the election")
+            client.change_members(lambda _: {"1": url})
+            assert cluster.peers["1"].engine.raft.configuration.urls == {"1": url}
+
+
 def accept_changes(peers: FakePeers) -> None:
     peers["1"].script[b"&"] = lambda _: [Protocols.CONFIG_UPDATE.encode_response(1, 9)]
 
@@ -76,7 +139,10 @@ def report_contacts(peers: FakePeers, contact: Callable[[], tuple[int, float]]) 
 
     def status(_: Frames) -> list[Frames]:
         term, seconds = contact()
-        followers = {"2": {"contactSeconds": 0.0}, "3": {"contactSeconds": seconds}}
+        followers = {
+            "2": {"contactSeconds": 0.0, "hasLostData": False},
+            "3": {"contactSeconds": seconds, "hasLostData": False},
+        }
         fields = {"id": "1", "state": "Leader", "currentTerm": term, "followers": followers, "rejections": {}}
         return [Protocols.PEER_STATUS.encode_response(fields)]
 

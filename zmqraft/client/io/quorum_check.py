@@ -5,7 +5,8 @@ takes a quorum, too.
 
 The leader has to reach the quorum, so the check asks the leader whom it hears from. The client's own network and key
 then do not matter, and neither does the software of the followers. Only a zmq-raft leader cannot tell, so under that
-leader, the client asks each peer itself.
+leader, the client asks each peer itself. It also asks a member whose address or key changes, at its new URL, because
+the leader knows only the old one.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ NO_RESPONSE: Final = "no response"
 REPAIRING: Final = "repairing its log"
 #: The problem of a member at whose address the peer ``by`` responds.
 OTHER_PEER: Final = "its address leads to {by}"
+#: The problem of a member at whose address a peer with another cluster id responds.
+OTHER_CLUSTER: Final = "belongs to another cluster"
 #: The longest wait for a silent member, in seconds.
 _SILENCE_MAX_S: Final = 5.0
 #: The longest wait for a member that reports a problem, which may just have ended, in seconds.
@@ -73,8 +76,7 @@ class MemberProbe:
         self._wait = wait
         self._before = before
         self._after = after
-        self._addresses = {peer_id: split_key(url)[0] for peer_id, url in {**before, **after}.items()}
-        # Only a zmq-raft leader makes these necessary.
+        self._urls = {**before, **after}
         self._queries: dict[str, _PeerQuery] = {}
         self._connections = contextlib.ExitStack()
 
@@ -90,7 +92,7 @@ class MemberProbe:
             RequestTimeoutError: No leader responded in time.
         """
         wait_max_s = (deadline - self._driver.now()) / 2
-        ids = [peer_id for peer_id in self._addresses if peer_id not in known]
+        ids = [peer_id for peer_id in self._urls if peer_id not in known]
         observed_term: object = ...
         observed_since = math.inf
         with self._connections:
@@ -104,9 +106,9 @@ class MemberProbe:
                     observed_since = self._driver.now()
                 observed_s = asked_at - observed_since
                 if status is None:
-                    found = {peer_id: self._ask_peer(peer_id) for peer_id in ids}
+                    found = {peer_id: self._ask_peer(peer_id, None) for peer_id in ids}
                 else:
-                    found = {peer_id: self._ask_leader(peer_id, status, observed_s) for peer_id in ids}
+                    found = {peer_id: self._problem(peer_id, status, observed_s) for peer_id in ids}
                 problems = {**found, **known}
                 wait_s = wait_min_s
                 if quorum_error(self._before, self._after, problems):
@@ -124,36 +126,49 @@ class MemberProbe:
         status: Mapping[str, Any] | None = await self._wait(self._requester.send(StatusRequest(secret), deadline))
         return status
 
-    def _ask_leader(self, peer_id: str, status: Mapping[str, Any], observed_s: float) -> str:
-        """Return the problem of a peer, unless the leader has heard from it in the last ``observed_s`` seconds."""
+    def _problem(self, peer_id: str, status: Mapping[str, Any], observed_s: float) -> str:
+        """Return the problem of a peer, given the leader's status. A contact counts for ``observed_s`` seconds."""
         follower = status.get("followers", {}).get(peer_id)
-        # The leader itself waits for a new peer, and refuses one that stays away. It cannot know about a new address.
-        if follower is None or self._is_moved(peer_id) or follower["contactSeconds"] < observed_s:
+        if follower is not None and follower["hasLostData"]:
+            return "has lost data, and needs a resync"
+        if self._is_moved(peer_id):
+            return self._ask_peer(peer_id, status["clusterId"])
+        # The leader itself waits for a new peer, and refuses one that stays away.
+        if follower is None or peer_id not in self._before or follower["contactSeconds"] < observed_s:
             return ""
         if rejection := status["rejections"].get(peer_id):
             return f"rejects the leader's requests: {rejection['reason']}"
         return NO_RESPONSE
 
     def _is_moved(self, peer_id: str) -> bool:
-        old_address, _ = split_key(self._before.get(peer_id, ""))
-        return self._addresses[peer_id] != old_address
+        """Return whether a member gets another address or key. The leader itself refuses a new URL without a key."""
+        url = self._urls[peer_id]
+        _, key = split_key(url)
+        return bool(key) and url != self._before.get(peer_id, url)
 
-    def _ask_peer(self, peer_id: str) -> str:
+    def _ask_peer(self, peer_id: str, cluster_id: str | None) -> str:
         """Return the problem of a peer, by what it has responded so far. The first call connects."""
         if peer_id not in self._queries:
-            self._queries[peer_id] = _PeerQuery(peer_id, self._addresses[peer_id], self._requester)
+            self._queries[peer_id] = _PeerQuery(peer_id, self._urls[peer_id], cluster_id, self._requester)
             self._connections.callback(self._queries[peer_id].close)
         return self._queries[peer_id].poll()
 
 
 class _PeerQuery:
-    """Asks one peer whether it runs, without waiting, over a connection like that of the requester ``model``."""
+    """Asks one peer whether it runs, without waiting, over a connection like that of the requester ``model``.
 
-    def __init__(self, peer_id: str, address: str, model: Requester) -> None:
+    ``cluster_id`` is that of the leader, or None if it runs zmq-raft.
+    """
+
+    def __init__(self, peer_id: str, url: str, cluster_id: str | None, model: Requester) -> None:
         self._peer_id = peer_id
-        # A cluster with a zmq-raft member has no keys.
-        options = dataclasses.replace(model.options, keys=None, spares=None, idle_timeout=None)
-        session = new_session(address, options, follows_leader=False)
+        self._cluster_id = cluster_id
+        options = dataclasses.replace(model.options, spares=None, idle_timeout=None)
+        if cluster_id is None:
+            # A cluster with a zmq-raft member has no keys.
+            options = dataclasses.replace(options, keys=None)
+            url, _ = split_key(url)
+        session = new_session(url, options, follows_leader=False)
         self._secret = options.secret_bytes
         self._requester = Requester(session, type(model.driver)(session, options), options, name="a quorum check")
         self._response = self._requester.send(ClusterInfoRequest(self._secret), math.inf)
@@ -173,6 +188,10 @@ class _PeerQuery:
                 return OTHER_PEER.format(by=other_id)
             case {"repair": _}:
                 return REPAIRING
+            case {"clusterId": other_id} if self._cluster_id and other_id and other_id != self._cluster_id:
+                return OTHER_CLUSTER
+            case {"admission": {"state": state}} if self._cluster_id:
+                return f"still {state}"
         return ""
 
     def close(self) -> None:
