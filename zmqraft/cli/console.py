@@ -23,8 +23,8 @@ _WORD = re.compile(rf"(?:{_QUOTED}|\\.|[^ \t\r\n])+")
 #: Text without quotes, in which a backslash only escapes a space or a quote.
 _BARE = r"""(?:[^'"\\]|\\[ '"])*"""
 #: A word whose quotes and backslashes are clearly syntax: it is bare, or it is quoted from its start or from an
-#: option's "=". Two quoted parts never touch, because ``'it''s'`` would lose its apostrophe.
-_CLEAR_WORD = re.compile(rf"""{_BARE}|(?:-{_BARE}=)?(?:{_QUOTED}(?!['"])|\\['"])+""")
+#: option's "=". Two parts in the same kind of quotes never touch, because ``'it''s'`` would lose its apostrophe.
+_CLEAR_WORD = re.compile(rf"""{_BARE}|(?:-{_BARE}=)?(?:{_QUOTED}(?!(?<=')'|(?<=")")|\\['"])+""")
 
 
 @click.command()

@@ -79,6 +79,9 @@ def test_refuses_word_that_would_lose_characters(store: tuple[Client, Path], typ
     result = run_command("console", "-c", config, input=f"kv put refused {typed}\n".encode())
     assert_fails_in_one_line(result, typed, "in quotes")
     assert client.query(KeyValue.get, "refused") is None
+    advised = result.stderr.decode().rpartition(" write ")[2].strip()
+    printed("console", "-c", config, input=f"kv put advised {advised}\n".encode())
+    assert client.query(KeyValue.get, "advised") == typed
 
 
 def test_values_are_separate_lines(store: tuple[Client, Path]) -> None:
