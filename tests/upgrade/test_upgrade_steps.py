@@ -40,11 +40,18 @@ def test_broken_calls(before: str, after: str, broken: list[str]) -> None:
 @pytest.mark.parametrize(
     ("changelog", "is_allowed"),
     [
-        ("### Upgrade steps\n\n- Pass `block` to `Peer.close()`\n  instead of `wait`.\n\n### Changed\n", True),
-        ("### Upgrade steps\n\n### Changed\n\n- Pass `block` to `Peer.close()` instead of `wait`.\n", False),
-        ("### Upgrade steps\n\n- `Peer.close()` does not wait.\n", False),
-        ("### Upgrade steps\n\n- Call `Peer.close()`.\n- Pass `wait`.\n", False),
-        ("### Upgrade steps\n\n- Call `Peer.close()` and `wait_closed()`.\n", False),
+        (
+            "### Upgrade steps\n\n- Incompatible: `Peer.close()`\n  no longer has `wait`.\n\n### Changed\n",
+            True,
+        ),
+        (
+            "### Upgrade steps\n\n### Changed\n\n- Incompatible: Pass `block` to `Peer.close()` instead of `wait`.\n",
+            False,
+        ),
+        ("### Upgrade steps\n\n- Incompatible: `Peer.close()` does not wait.\n", False),
+        ("### Upgrade steps\n\n- Incompatible: Call `Peer.close()`.\n- Incompatible: Pass `wait`.\n", False),
+        ("### Upgrade steps\n\n- Incompatible: Call `Peer.close()` and `wait_closed()`.\n", False),
+        ("### Upgrade steps\n\n- To abandon updates, call `Peer.close(wait=False)`.\n", False),
     ],
 )
 def test_one_step_must_mention_the_whole_name(changelog: str, is_allowed: bool) -> None:

@@ -37,6 +37,9 @@ def upgrade_steps(changelog: str) -> set[str]:
 
 
 def is_mentioned(name: Name, step: str) -> bool:
+    # Other steps mention names too, which must keep working.
+    if not step.startswith("Incompatible:"):
+        return False
     code = " | ".join(re.findall(r"`([^`]+)`", step))
     return all(re.search(rf"(?<![\w-]){re.escape(word)}(?![\w-])", code) for word in name.words)
 
@@ -53,6 +56,7 @@ def require_steps(broken: Iterable[Name], old: Release) -> None:
             "This no longer works as in the previous release:",
             *(f"  {name}" for name in names),
             'Undo the change. If users gain from it, add an item under "Upgrade steps" in CHANGELOG.md instead, which '
+            'begins with "Incompatible:", '
             "tells them what to do, and has all quoted words of a line above in backticks.",
         ]
         pytest.fail("\n".join(lines), pytrace=False)
