@@ -23,7 +23,7 @@ from zmqraft.replicated.messages import DROP, RETURNED, Invocation, Operation, S
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.locks import LOCKS, Locks
-from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.records import Store, WriteSet
 
 PEER_ID = "local"
 #: In 2020, so that all timers are overdue by a real clock.
@@ -150,7 +150,18 @@ def _values(cluster: GoldenCluster) -> None:
 
 
 def _failed_timers(cluster: GoldenCluster) -> None:
-    with patch.multiple(timers, ATTEMPTS_MAX=1, FAILED_COUNT_MAX=1):
+    give_up = timers.give_up
+
+    def give_up_and_evict(writes: WriteSet, *args: Any) -> None:
+        """Write what zmqraft 0.2.0 writes when its list of failed timers is full."""
+        give_up(writes, *args)
+        failed = writes.space(timers.FAILED)
+        if failed.length > 1:
+            timers.remove_timer(writes, int.from_bytes(next(failed.keys())))
+            count = timers.evicted_count(writes.space(timers.EVICTED)) + 1
+            writes.put(timers.EVICTED, b"", count.to_bytes(8))
+
+    with patch.multiple(timers, ATTEMPTS_MAX=1, give_up=give_up_and_evict):
         cluster.objects.apply(Office.set_alarm, 0, "evicted", jams=True)
         failed = cluster.objects.apply(Office.set_alarm, 0, "failed", jams=True)
         cancelled = cluster.objects.apply(Office.set_alarm, 60, "cancelled")

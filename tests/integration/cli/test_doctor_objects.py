@@ -196,12 +196,11 @@ def test_failing_timer(hosts: Hosts) -> None:
 @pytest.mark.usefixtures("nothing_is_slow")
 def test_failed_timer(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)
-    monkeypatch.setattr(timers, "FAILED_COUNT_MAX", 1)
     peer = hosts.deploy("a", office := Office())
     for _ in range(3):
         peer.apply(office.schedule, PRIVATE)
     (finding,) = hosts.expect("failed timer")
-    assert "Failed timers in total: 1, and 2 were evicted." in finding.message
+    assert "Failed timers in total: 3." in finding.message
     assert "zmqraft timers retry" in finding.remedy
 
 

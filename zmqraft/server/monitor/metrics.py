@@ -69,7 +69,7 @@ _READ_REPLICA_GAUGES: Final = (
 )
 _OBJECT_COUNTERS: Final = (
     ("replica_failures", "Number of times that the replica has failed.", "failures"),
-    ("timers_evicted", "Number of failed timers that were evicted from their list.", "evictedTimers"),
+    ("timers_evicted", "Number of failed timers that zmqraft 0.2.0 has deleted.", "evictedTimers"),
 )
 #: If the status field is a list or a dict, the value of the gauge is its length.
 _OBJECT_GAUGES: Final = (

@@ -8,7 +8,16 @@ from typing import Any
 import pytest
 
 from support.virtual.executors import WRITER, Leader, reloaded
-from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, Replicated, SchemaError, command
+from zmqraft import (
+    AccessDeniedError,
+    CommandError,
+    KeyValue,
+    LeaseLostError,
+    QuotaExceededError,
+    Replicated,
+    SchemaError,
+    command,
+)
 from zmqraft.replicated import Queue, Table, Timer
 from zmqraft.replicated.leader.executor import Proposal
 from zmqraft.replicated.leader.worker import Aborted, TimedCall
@@ -213,17 +222,27 @@ def test_retry_does_not_run_a_timer_early() -> None:
     assert not leader.apply(locks_of(leader).retry_timer, leader.apply(app.plan, "record", 1, ["event"]))
 
 
-@pytest.mark.parametrize(("limit", "value"), [("FAILED_COUNT_MAX", 2), ("FAILED_SIZE_MAX", 25_000)])
-def test_oldest_failed_timer_is_evicted(
-    limit: str, value: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(timers, limit, value)
+@pytest.mark.parametrize(("count", "size"), [(1100, 1), (20, 2**20)], ids=["many", "large"])
+def test_all_failed_timers_are_kept(count: int, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)  # Only saves time.
     leader = Leader(app := App())
-    ids = [leader.apply(app.plan, "fail", delay, [bytes(10_000)]) for delay in (4, 3, 2, 1)]
+    ids = [leader.apply(app.plan, "fail", 1, [bytes(size)]) for _ in range(count)]
+    leader.pass_time(2)
+    assert [timer_id for timer_id, _ in timers.list_timers(leader.store.spaces, timers.FAILED)] == ids[::-1]
+    leader.apply(app.repair)
+    assert leader.apply(locks_of(leader).retry_timer, ids[0])
+    assert (app.events, counts(leader)) == ([bytes(size)], {"failed": count - 1})
+
+
+def test_failed_timers_fill_the_quota_until_they_are_cancelled() -> None:
+    leader = Leader(app := App(), state_size=2**20)
+    ids = [leader.apply(app.plan, "fail", 1, [bytes(600_000)]) for _ in range(2)]
     leader.pass_time(200)
-    assert [timer_id for timer_id, _ in timers.list_timers(leader.store.spaces, timers.FAILED)] == ids[:2]
-    assert timers.evicted_count(leader.store.space(timers.EVICTED)) == 2
-    assert [f"evicted the failed timer {each} for App.fail" in caplog.text for each in ids] == [0, 0, 1, 1]
+    assert counts(leader) == {"failed": 2}
+    with pytest.raises(QuotaExceededError, match=r"timers\.failed"):
+        leader.apply(app.plan, "record", 1, ["event"])
+    assert leader.apply(locks_of(leader).cancel_timer, ids[0])
+    assert leader.apply(app.plan, "record", 1, ["event"])
 
 
 def test_cancel_and_drop_remove_failed_timers() -> None:
