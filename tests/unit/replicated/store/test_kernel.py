@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 
 from support.apps.values import codec_module
 from support.builds import BUILDS, build_module
+from support.process import run_program
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
@@ -78,3 +80,15 @@ def test_packs_tuple_as_msgpack_does(build: str, size: int) -> None:
     flags = [("s", None, flag) for flag in (None, False, True)][: size % 4]
     value = (size**2, "é" * size, (*flags, *[()] * size, ("s" * size, bytes(size), (b"", size, b"x", 2**32 - 1))))
     assert build_module("kernel", build).pack_tuple(value) == msgpack.packb(value)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(len(BUILDS) < 2, reason="needs both builds")
+def test_builds_agree_on_random_deploys(tmp_path: Path) -> None:
+    runs = [run_program("random_deploys", build, 60, cwd=tmp_path) for build in BUILDS]
+    assert [(run.returncode, run.stderr) for run in runs] == [(0, "")] * 2
+    pure, compiled = (run.stdout for run in runs)
+    for event in ("upgraded: True", "failed: App.upgrade", "failed: convert"):
+        assert event in pure
+    for expected, actual in zip(pure.splitlines(), compiled.splitlines(), strict=True):
+        assert actual == expected
