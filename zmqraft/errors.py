@@ -282,8 +282,7 @@ class CommandError(ZmqRaftError):
     """A command or query failed.
 
     With replicated objects, nothing was changed. Either the leader refused or aborted the call, or the method raised an
-    exception that this process cannot represent. There is one exception: if a call has succeeded but its result cannot
-    be decoded, the caller gets a `DecodeError` whose message says so.
+    exception that this process cannot represent.
 
     A state machine raises this error in ``apply`` or ``query`` to send the message to the caller. Nothing is rolled
     back: the entry stays in the log, and whatever ``apply`` has changed stays changed.
@@ -299,13 +298,21 @@ class IdempotencyKeyError(CommandError):
 
 
 class DecodeError(CommandError):
-    """An argument, a result or a stored value cannot be decoded. Only the call or read that needs it fails.
+    """An argument, a query's result or a stored value cannot be decoded. Only the call or read that needs it fails.
 
     The data is malformed, or this version of the code lacks one of its classes or enum members, or requires a field
     that the data does not have.
     """
 
     __zmqraft_name__ = "zmqraft.DecodeError"
+
+
+class ResultDecodeError(ZmqRaftError):
+    """A command has succeeded and is committed, but the caller cannot decode its result. Do not repeat the call.
+
+    The caller's code lacks a class or an enum member of the result, or the result that an idempotency key has stored
+    belongs to another ``version`` of the object. This is no `CommandError`, which means that nothing has changed.
+    """
 
 
 class SchemaError(CommandError):

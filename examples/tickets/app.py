@@ -11,7 +11,7 @@ from box_office import BoxOffice, SeatUnavailableError, Ticket
 from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse
 
-from zmqraft import DecodeError, IdempotencyKeyError, RequestError, SchemaError
+from zmqraft import DecodeError, IdempotencyKeyError, RequestError, ResultDecodeError, SchemaError
 from zmqraft.asyncio import Peer
 
 # After 503, a client retries with the same idempotency key, on any host. That also helps while hosts run different
@@ -22,6 +22,7 @@ STATUS_CODES = {
     pydantic.ValidationError: 422,
     RequestError: 503,
     DecodeError: 503,
+    ResultDecodeError: 503,
     SchemaError: 503,
 }
 

@@ -294,7 +294,7 @@ class LockingBase(CallerBase):
         codec = locks_codec()
         invocation = builtin_invocation(f"{LOCKS}.{method}", codec.encode(arguments))
         result = await self._channel.request(kind, invocation, self._timeout)
-        return decode_result(codec, result)
+        return decode_result(codec, result, is_query=kind is CallKind.QUERY)
 
 
 class Locking(LockingBase):

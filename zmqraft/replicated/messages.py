@@ -528,10 +528,14 @@ _ERROR_NAMES: Final[dict[type[errors.ZmqRaftError], str]] = {
     errors.SchemaError: "SchemaError",
     VersionMismatchError: "VersionMismatchError",
 }
+#: A `ResultDecodeError` is sent as a `DecodeError`, which is what zmqraft 0.2.0 expects, with this further item.
+_COMMITTED: Final = "committed"
 
 
 def refusal(error: errors.ZmqRaftError) -> bytes:
     """Encode an error as a result that needs no codec."""
+    if isinstance(error, errors.ResultDecodeError):
+        return REFUSED + bytes(msgpack.packb((_ERROR_NAMES[errors.DecodeError], str(error), _COMMITTED)))
     # Send the name of the most specific base class that the protocol knows.
     known_names = (_ERROR_NAMES[cls] for cls in type(error).__mro__ if cls in _ERROR_NAMES)
     name = next(known_names, "CommandError")
@@ -541,9 +545,11 @@ def refusal(error: errors.ZmqRaftError) -> bytes:
 def decode_refusal(result: bytes) -> errors.ZmqRaftError:
     """Return the error that `refusal` has encoded. Raises RemoteProtocolError if it is malformed."""
     try:
-        name, message, *_ = msgpack.unpackb(result[1:])
+        name, message, *further = msgpack.unpackb(result[1:])
     except (ValueError, TypeError, LookupError) as error:
         raise RemoteProtocolError(f"malformed result of a call: {error}") from None
+    if _COMMITTED in further:
+        return errors.ResultDecodeError(message)
     for error_class, known_name in _ERROR_NAMES.items():
         if known_name == name:
             return error_class(message)
@@ -569,7 +575,7 @@ def split_returned(result: bytes) -> tuple[bytes, Defaults]:
     return data, defaults
 
 
-def decode_result(codec: Codec, result: bytes) -> Any:
+def decode_result(codec: Codec, result: bytes, *, is_query: bool = False) -> Any:
     """Return what a call has returned, or raise its exception."""
     kind = result[:1]
     if kind == RAISED:
@@ -581,4 +587,14 @@ def decode_result(codec: Codec, result: bytes) -> Any:
             return codec.decode(result[1:])
         return codec.decode(*split_returned(result))
     except errors.DecodeError as error:
-        raise errors.DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None
+        if is_query:
+            raise errors.DecodeError(f"the result of the query cannot be read: {error}") from None
+        raise result_decode_error(str(error)) from None
+
+
+def result_decode_error(reason: str) -> errors.ResultDecodeError:
+    """Return the error for a command that is committed, but whose result is of no use to the caller."""
+    return errors.ResultDecodeError(
+        f"the call has succeeded, but its result cannot be read: {reason}. Catch ResultDecodeError, and do not repeat "
+        "the call"
+    )

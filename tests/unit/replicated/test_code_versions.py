@@ -25,7 +25,7 @@ import pydantic
 import pytest
 
 from support.virtual.executors import NO_DATA, START_US
-from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
+from zmqraft.errors import CommandError, ResultDecodeError
 from zmqraft.replicated import ObjectLimits, compatibility
 from zmqraft.replicated.caller.calls import Callee, hash_key
 from zmqraft.replicated.leader.inline import InlineLeader
@@ -320,7 +320,7 @@ class VersionedLeader:
             return decode_result(callee.codec, result)
         view = QueryView(services.catalog, self.leader.store, self.leader.wall_seconds, invocation[3])
         job: Any = next(services.invoker.query_series(Series(name, target, [invocation[2]]), view, 0, 0))
-        return decode_result(callee.codec, job.function().result)
+        return decode_result(callee.codec, job.function().result, is_query=True)
 
     def fire_timer(self) -> None:
         """Let the only timer run, and raise an exception if it stays."""
@@ -459,11 +459,12 @@ class Case:
         revision = self.cluster.changed_at()
         try:
             return function()
-        except (CommandError, DecodeError, IdempotencyKeyError, SchemaError, TypeError) as error:
+        except (CommandError, ResultDecodeError, TypeError) as error:
             message = str(error)
+            is_committed = isinstance(error, ResultDecodeError)
         self.log.append(f"    raised: {message}")
         assert any(re.search(rf"\b{cause}\b", message) for cause in causes), f"expected one of {causes}: {message}"
-        if "the call has succeeded" in message:
+        if is_committed:
             return UNREADABLE
         assert self.cluster.changed_at() == revision, "a failed call has changed the state"
         return FAILED

@@ -36,10 +36,10 @@ from zmqraft._logging import get_logger
 from zmqraft.errors import (
     AccessDeniedError,
     CommandError,
-    DecodeError,
     DiskFullError,
     IdempotencyKeyError,
     QuotaExceededError,
+    ResultDecodeError,
     SchemaError,
     shown,
 )
@@ -535,7 +535,7 @@ class Executor:
                 result = sessions.recall(self._round.spaces, key, name, code)
                 if result is None and not self._round.make_room_for_key(name, _CHUNK):
                     return SKIPPED  # The caller sends it again, and the eviction continues.
-            except (IdempotencyKeyError, DecodeError, QuotaExceededError) as error:
+            except (IdempotencyKeyError, ResultDecodeError, QuotaExceededError) as error:
                 return refusal(error)
             if result is not None:
                 return result

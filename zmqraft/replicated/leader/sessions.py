@@ -18,10 +18,10 @@ from typing import Any, Final, TypeAlias
 import msgpack
 
 from zmqraft.config.settings import ObjectLimits
-from zmqraft.errors import DecodeError, IdempotencyKeyError, QuotaExceededError
+from zmqraft.errors import IdempotencyKeyError, QuotaExceededError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.leader.quotas import USAGE_HIGH
-from zmqraft.replicated.messages import KEY_SIZE, returned, split_returned
+from zmqraft.replicated.messages import KEY_SIZE, result_decode_error, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
@@ -155,7 +155,7 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> b
 
     Raises:
         IdempotencyKeyError: The key was used for another call.
-        DecodeError: The result was stored under another version than the one in the caller's encoded ``code``.
+        ResultDecodeError: The result was stored under another version than that of the caller's encoded ``code``.
     """
     if (record := spaces.get(KEYS, EMPTY).get(key[:KEY_SIZE])) is None:
         return None
@@ -164,7 +164,9 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> b
     # Check the version before the fingerprint. An upgrade may also have changed the arguments, and then a complaint
     # about different arguments would be misleading.
     if caller.version not in (version, CLI_VERSION):
-        raise _unreadable(f"it has version {version}, but the caller has version {caller.version}")
+        raise result_decode_error(
+            f"its idempotency key has stored it with version {version}, but the caller has version {caller.version}"
+        )
     # A fingerprint has two digests, and it is the same call if either one matches.
     sent = key[KEY_SIZE : KEY_SIZE + 2 * DIGEST_SIZE]
     stored = record[_TIME_SIZE : _TIME_SIZE + 2 * DIGEST_SIZE]
@@ -181,10 +183,6 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> b
     # The defaults that were stored with the result take priority.
     needed |= {cls: {**needed.get(cls, {}), **fields} for cls, fields in defaults.items()}
     return returned(data, needed)
-
-
-def _unreadable(reason: str) -> DecodeError:
-    return DecodeError(f"the call has succeeded under this idempotency key, but its result cannot be read: {reason}")
 
 
 def remember(writes: WriteSet, key: bytes, name: str, result: bytes, now_us: int) -> None:

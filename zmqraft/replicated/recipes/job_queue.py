@@ -37,6 +37,7 @@ from zmqraft.errors import (
     DiskFullError,
     LeaseLostError,
     RequestTimeoutError,
+    ResultDecodeError,
     SchemaError,
     ZmqRaftError,
 )
@@ -905,7 +906,7 @@ class Consumer(Generic[_T]):
             return await self._call_taking(self._queue.take, wait=wait, skip_undecodable=skips)
         except SchemaError:
             raise
-        except CommandError:
+        except (CommandError, ResultDecodeError):
             started_at = self._now()
             # The first job could not be delivered, and would block the queue. Another job may be first by now. So claim
             # a job without its payload, and then call `take` again: if that fails, the claimed job is the cause.
@@ -914,7 +915,7 @@ class Consumer(Generic[_T]):
             return await self._call_taking(self._queue.take, skip_undecodable=skips)
         except SchemaError:
             raise
-        except DecodeError as error:
+        except (DecodeError, ResultDecodeError) as error:
             if not self._set_aside.job_ids:
                 self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
             await self._call(self._queue._give_back, is_undecodable=True)
@@ -970,7 +971,7 @@ class Consumer(Generic[_T]):
             try:
                 was_held, self._prefetched = await self._call_taking(self._queue._advance, job_id, reason, trace)
                 is_reported = True
-            except DecodeError:
+            except (DecodeError, ResultDecodeError):
                 # Only the next job can be undecodable, and `_advance` only takes that job if the lease held this one.
                 was_held = True
             except (CommandError, LeaseLostError, *_OUTAGES) as error:
