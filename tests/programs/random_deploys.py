@@ -50,7 +50,8 @@ def describe(app: Replicated) -> list[Any]:
 
 def release(version: int, initial: dict[str, Any], upgrade: tuple[str, str]) -> Any:
     def execute(self: Replicated, name: str, statement: str) -> list[Any]:
-        exec(statement, {"self": self, "name": name, "x": getattr(self, name), "Table": Table, "Queue": Queue})
+        x = self.a if name == "a" else self.b  # The kernel preloads only the tables that a command names.
+        exec(statement, {"self": self, "name": name, "x": x, "Table": Table, "Queue": Queue})
         return describe(self)
 
     namespace = {"version": version, "run": command(execute), "upgrade": lambda self, _: execute(self, *upgrade)}

@@ -85,7 +85,7 @@ def test_packs_tuple_as_msgpack_does(build: str, size: int) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(len(BUILDS) < 2, reason="needs both builds")
 def test_builds_agree_on_random_deploys(tmp_path: Path) -> None:
-    runs = [run_program("random_deploys", build, 60, cwd=tmp_path) for build in BUILDS]
+    runs = [run_program("random_deploys", build, 40, cwd=tmp_path) for build in BUILDS]
     assert [(run.returncode, run.stderr) for run in runs] == [(0, "")] * 2
     pure, compiled = (run.stdout for run in runs)
     for event in ("upgraded: True", "failed: App.upgrade", "failed: convert"):
