@@ -6,6 +6,7 @@ under ``TYPE_CHECKING``, and then `inspect` raises NameError by default.
 
 from __future__ import annotations
 
+import ast
 import inspect
 import sys
 from collections.abc import Callable
@@ -29,6 +30,27 @@ def annotations_of(definition: Any) -> dict[str, Any]:
     if sys.version_info >= (3, 14):
         return annotationlib.get_annotations(definition, format=annotationlib.Format.FORWARDREF)
     return inspect.get_annotations(definition)
+
+
+def attribute_annotations(method: Callable[..., Any]) -> dict[str, str]:
+    """Return the types that a method declares with ``self.name: T = ...`` or ``self.name = T[...]()``, as text.
+
+    Python discards these annotations, so they are read from the source. Without the source, the result is empty.
+    """
+    try:
+        source = inspect.getsource(method)
+        # Unlike `textwrap.dedent`, this also copes with a string whose lines are not indented.
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except Exception:  # The file may be missing, or may have changed.
+        return {}
+    annotations = {}
+    for node in ast.walk(tree):
+        match node:
+            case ast.AnnAssign(ast.Attribute(ast.Name("self"), name), annotation):
+                annotations[name] = ast.unparse(annotation)
+            case ast.Assign([ast.Attribute(ast.Name("self"), name)], ast.Call(ast.Subscript() as annotation)):
+                annotations[name] = ast.unparse(annotation)
+    return annotations
 
 
 def parts_of(reference: ForwardRef) -> list[Any]:

@@ -196,7 +196,7 @@ class Till(Replicated):
 class Office(Replicated):
     def __init__(self) -> None:
         self.till = Till()
-        self.values: Table[str, Any] = Table()
+        self.values: Table[Any, Any] = Table()
         self.by_key: Table[Any, str] = Table()
         self.line: Queue[str] = Queue()
         self.text = ""
@@ -270,7 +270,7 @@ class NewLedger(Replicated):
     version = 2
 
     def __init__(self) -> None:
-        self.rows: Table[str, int] = Table()
+        self.rows: Table[Any, int] = Table()
 
     def upgrade(self, old_version: int) -> None:
         self.rows["upgraded from"] = old_version

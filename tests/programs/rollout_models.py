@@ -11,7 +11,20 @@ from decimal import Decimal
 from pathlib import Path, PosixPath
 from typing import *
 
-from pydantic import BaseModel, HttpUrl, StrictInt
+from pydantic import (
+    AnyUrl,
+    AwareDatetime,
+    BaseModel,
+    EmailStr,
+    HttpUrl,
+    IPvAnyAddress,
+    NameEmail,
+    PastDate,
+    PostgresDsn,
+    SecretBytes,
+    SecretStr,
+    StrictInt,
+)
 
 T = TypeVar("T", bound=int)
 UserId = NewType("UserId", int)
