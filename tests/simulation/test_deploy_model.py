@@ -117,10 +117,10 @@ def reset_unknown_fields(release: Release, value: Any, *, of_order: bool, of_lin
     return value
 
 
-def copied_by(release: Release, order: Any, *, is_deep: bool) -> Any:
-    """Return an order after a release has copied it. Passing through a caller is like a deep copy."""
+def copied_by(release: Release, order: Any) -> Any:
+    """Return an order after it has passed through a caller with some release."""
     loses_order = release.order_kind in KINDS_WITHOUT_DICT
-    loses_line = is_deep and release.line_kind in KINDS_WITHOUT_DICT
+    loses_line = release.line_kind in KINDS_WITHOUT_DICT
     return reset_unknown_fields(release, order, of_order=loses_order, of_line=loses_line)
 
 
@@ -351,13 +351,16 @@ class Run:
 
     def rebuild_order(self, key: str) -> None:
         if self.call(Space.MAY_GROW, "rebuild", key) is not REFUSED:
-            order = reset_unknown_fields(self.release, self.orders[key], of_order=True, of_line=False)
+            order = self.orders[key]
             self.replace_order(key, order | {"edits": order["edits"] + 1}, "rebuild")
 
     def copy_order(self, key: str) -> None:
         is_deep = self.chance(0.5)
         if self.call(Space.MAY_GROW, "copy_order", key, is_deep) is not REFUSED:
-            self.replace_order(key, copied_by(self.release, self.orders[key], is_deep=is_deep), "copy")
+            # The order keeps its fields, because it replaces one that the command has read. Its line is in a list.
+            loses_line = is_deep and self.release.line_kind in KINDS_WITHOUT_DICT
+            order = reset_unknown_fields(self.release, self.orders[key], of_order=False, of_line=loses_line)
+            self.replace_order(key, order, "copy")
 
     def resend_order(self, key: str) -> None:
         """Read an order, and write the same instance back."""
@@ -366,7 +369,7 @@ class Run:
             return
         self.assert_received(received, self.orders[key])
         if self.call(Space.MAY_GROW, "store", key, received) is not REFUSED:
-            self.replace_order(key, copied_by(self.caller, self.orders[key], is_deep=True), "resend")
+            self.replace_order(key, copied_by(self.caller, self.orders[key]), "resend")
 
     def discard_order(self, key: str) -> None:
         if self.call(Space.CONTINUES, "discard", key) is not REFUSED:

@@ -138,7 +138,7 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
             if any(fields != new_fields for fields in stored_field_sets):
                 yield (
                     f"it would leave a {cls} in {label} with the field {min(lacking[cls])}, which this code lacks; "
-                    "pass each instance to unknown_fields(), with migrate() for those in a JobQueue or KeyValue, "
+                    "read or drop it with unknown_fields(), with migrate() for those in a JobQueue or KeyValue, "
                     "and timer_arguments() for those in a timer"
                 )
 

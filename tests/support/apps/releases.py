@@ -137,8 +137,8 @@ class Code:
         if not isinstance(value, self.Order):
             return value
         old_version = self.release.version - 1
-        (line,) = unknown_fields(value)[f"lines_v{old_version}"]
-        amount = unknown_fields(line).get(f"amount_v{old_version}", 0)
+        (line,) = unknown_fields(value, drop=["note"])[f"lines_v{old_version}"]
+        amount = unknown_fields(line, drop=["note"]).get(f"amount_v{old_version}", 0)
         return self.instance(_order_dict(value, line, amount // 10**old_version))
 
 

@@ -71,8 +71,8 @@ APP = """class App(Replicated):
         for arguments in timer_arguments(self.insert):
             arguments["item"] = self.convert(arguments["item"])
     def convert(self, item):
-        unknown_fields(item.part)
-        return assign(item, "in place", holder=unknown_fields(item)["owner"])
+        unknown_fields(item.part, drop=unknown_fields(item.part))
+        return assign(item, "in place", holder=unknown_fields(item, drop=unknown_fields(item))["owner"])
     @command
     def insert(self, item, tags=None{parameters}):
         if hasattr(self.items, "keys"): self.items[max(self.items, default=0) + 1] = item
@@ -582,7 +582,7 @@ class Case:
         item, n = self.items[index], self.random.randrange(100)
         if self.call(caller, "edit", self.rejections(caller, item), index=index, how=how, target=target, n=n) is FAILED:
             return
-        item = self.rebuilt(self.leader, self.stored(item), is_copied=how == "deepcopy", how=how, target=target)
+        item = self.stored(item)
         self.items[index] = merged(item, {"n": n, "part": {}} if target == "Item" else {"part": {"n": n}})
 
     def read_modify_write(self, caller: Code, index: int) -> None:

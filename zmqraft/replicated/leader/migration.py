@@ -208,6 +208,13 @@ def _upgrade(
     finally:
         # Free the decoded values. The encoded records remain, so the code below can still read and write them.
         transaction.release()
+    if unread := sorted(+transaction.scope.unread):
+        cls, _ = unread[0]
+        names = [field for owner, field in unread if owner == cls]
+        raise SchemaError(
+            f"it has not read the old field {cls}.{names[0]}; read it from unknown_fields(), or delete it with "
+            f'unknown_fields(value, drop={names}) (see "Upgrade steps" in the changelog)'
+        )
     if leftover := next(compatibility.leftovers(definition, schema, transaction.spaces), None):
         raise SchemaError(leftover)
     write_schema(transaction, name, _upgraded(definition, schema, transaction))

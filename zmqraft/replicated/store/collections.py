@@ -378,7 +378,7 @@ class Queue(MutableSequence[_V]):
         step = -1 if index < len(self) // 2 else 1
         end = 0 if step < 0 else len(self) - 1
         for position in range(index, end, step):
-            self[position] = self[position + step]
+            self._shift(position, step)
         self._items.delete(self._key(end))
         if step < 0:
             self._first += 1
@@ -427,8 +427,14 @@ class Queue(MutableSequence[_V]):
             self.append(value)
             positions = range(len(self) - 1, index, -1)
         for position in positions:
-            self[position] = self[position + positions.step]
+            self._shift(position, positions.step)
         self[index] = value
+
+    def _shift(self, position: int, step: int) -> None:
+        """Overwrite an item with its neighbor."""
+        self[position] = self[position + step]
+        if (owner := self._items.owner) is not None:
+            owner.writable(self._items.path, "").forget_reads(self._items.path)
 
     def rotate(self, steps: int = 1) -> None:
         """Move ``steps`` items from the right end to the left end, or the other way if ``steps`` is negative."""

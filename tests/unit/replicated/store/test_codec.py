@@ -563,7 +563,7 @@ def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is
     versions = Versions(module, kind, Color)
     scope = versions.old.scope(Versioning(is_upgrade=is_upgrade))
     (read,), (passed,) = scope.decode(versions.record), scope.decode(versions.record)
-    module.unknown_fields(passed)
+    module.unknown_fields(passed, drop=["color"])
     record = scope.encode([read, passed], versions.record)
     assert [hold.color for hold in versions.new.decode(record)] == [Color.RED, [] if is_upgrade else Color.RED]
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
+import pickle
 import uuid
 from collections import deque, namedtuple
 from collections.abc import Callable
@@ -119,6 +121,58 @@ def payload(self: Any) -> Any:
     return value
 
 
+# --- local reads ------------------------------------------------------------------------------------------------------
+
+
+class Payment(pydantic.BaseModel):
+    amount: int
+
+
+class CardPayment(Payment):
+    fee: int
+    tags: list[str] = []
+
+    @functools.cached_property
+    def parts(self) -> list[int]:
+        return [self.amount, self.fee]
+
+
+def test_pydantic_union_serializes_all_fields_of_a_subclass() -> None:
+    payment = CardPayment(amount=10, fee=2)
+    code = read(stored(payment), CardPayment)
+    adapter = pydantic.TypeAdapter(list[Payment | CardPayment])
+    payments = [code.plain, code.table[1], code.queue[0], code.keys["key"]]
+    assert adapter.dump_json(adapter.validate_python(payments)) == adapter.dump_json([payment] * 4)
+
+
+def test_subclass_of_a_model_is_read_only_and_its_copies_are_not() -> None:
+    payment = read(stored(CardPayment(amount=10, fee=2)), CardPayment).plain
+    for change in (lambda: setattr(payment, "fee", 3), lambda: payment.tags.append("a")):
+        with pytest.raises(TypeError, match="read-only outside a command"):
+            change()
+    payment.parts.clear()
+    copies = [copy.copy(payment), copy.deepcopy(payment), pickle.loads(pickle.dumps(payment))]
+    for each in [*copies, payment.model_copy(update={"amount": 10})]:
+        each.fee = 3
+        assert each == CardPayment(amount=10, fee=3)
+    assert (payment, payment.parts) == (CardPayment(amount=10, fee=2), [10, 2])
+
+
+def test_subclass_of_a_model_has_its_unknown_fields_in_a_local_read() -> None:
+    old = pydantic.create_model("Transfer", __base__=Payment)
+    new = pydantic.create_model("Transfer", __base__=Payment, fee=(int, 0))
+    assert unknown_fields(read(stored(new(amount=10, fee=2)), old).plain) == {"fee": 2}
+
+
+def test_command_can_store_a_read_only_subclass_of_a_model_twice() -> None:
+    def spread(self: Any, _: Any) -> None:
+        self.table[2] = self.table[3] = self.keys["key"]
+
+    payment = CardPayment(amount=10, fee=2)
+    code = read(run(spread, stored(payment), CardPayment), CardPayment)
+    assert code.table[2] == code.table[3] == payment
+
+
 # --- compatible deploys -----------------------------------------------------------------------------------------------
 
 
@@ -171,18 +225,105 @@ def test_unknown_field_survives_move(kind: str) -> None:
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
 def test_unknown_field_survives_copy_only_with_a_dict(kind: str, duplicate: Callable[[Any], Any]) -> None:
     def edit(self: Any, _: Any) -> None:
-        self.table[1] = duplicate(self.table[1])
-        self.keys.put("key", duplicate(self.keys["key"]))
+        self.table[2] = duplicate(self.table[1])
+        self.keys.put("other", duplicate(self.keys["key"]))
 
     code = (rollback := Rollback(kind)).after(edit)
-    assert code.table[1] == code.keys["key"] == rollback.New(user="ada", paid=kind in WITH_DICT)
+    assert code.table[2] == code.keys["other"] == rollback.New(user="ada", paid=kind in WITH_DICT)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_replace_resets_unknown_field_unless_it_is_model_copy(kind: str) -> None:
+def test_unknown_field_survives_replace(kind: str) -> None:
+    def edit(self: Any, _: Any) -> None:
+        self.plain = replaced(self.plain, user="bob")
+        self.table[1] = replaced(self.table[1], user="bob")
+        self.queue[0] = replaced(self.queue[0], user="bob")
+        self.keys.put("key", replaced(self.keys["key"], user="bob"))
+        self.jobs.migrate(lambda hold: replaced(hold, user="bob"))
+
+    code = (rollback := Rollback(kind)).after(edit)
+    holds = [code.plain, code.table[1], code.queue[0], code.keys["key"], payload(code)]
+    assert holds == [rollback.New(user="bob", paid=True)] * 5
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_unknown_field_survives_replace_within_a_field(kind: str) -> None:
+    def edit(self: Any, _: Any) -> None:
+        self.plain.hold = replaced(self.plain.hold, user="bob")
+        self.table[1] = replaced(self.table[1], hold=replaced(self.table[1].hold, user="bob"))
+
     rollback = Rollback(kind)
-    code = rollback.after(lambda self, _: self.table.update({1: replaced(self.table[1], user="bob")}))
-    assert code.table[1] == rollback.New(user="bob", paid=kind == "model")
+    seat = make_class("dataclass", "Seat", hold=REQUIRED)
+    store = run(edit, stored(seat(rollback.New(user="ada", paid=True)), rollback.New), seat, rollback.Old)
+    code = read(store, seat, rollback.New)
+    assert code.plain == code.table[1] == seat(rollback.New(user="bob", paid=True))
+
+
+def test_result_has_the_unknown_field_that_replace_has_kept() -> None:
+    def edit(self: Any, _: Any) -> Any:
+        self.plain = replaced(self.plain, user="bob")
+        return self.plain
+
+    rollback = Rollback("slots")
+    leader = Leader(app(edit), rollback.store, types=[rollback.Old])
+    assert call(leader, rollback.New, "run") == rollback.New(user="bob", paid=True)
+
+
+def test_shared_replacement_keeps_the_unknown_field_only_where_it_was_read() -> None:
+    def edit(self: Any, _: Any) -> None:
+        assert self.plain.user == "ada"
+        self.plain = self.table[1] = constant
+
+    old = dataclasses.make_dataclass("Hold", ["user"], frozen=True)
+    constant = old("bob")
+    rollback = Rollback("dataclass")
+    code = read(run(edit, rollback.store, old), rollback.New)
+    assert (code.plain.paid, code.table[1].paid, unknown_fields(constant)) == (True, False, {})
+
+
+def test_mutable_replacement_cannot_be_in_two_places() -> None:
+    def edit(self: Any, _: Any) -> None:
+        self.plain = self.table[1] = replaced(self.plain, user=self.table[1].user)
+
+    with pytest.raises(ValueError, match="two places"):
+        Rollback("dataclass").after(edit)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_write_after_a_delete_resets_unknown_field(kind: str) -> None:
+    def overwrite(self: Any, _: Any) -> None:
+        self.table[1] = rollback.Old(user=self.table.pop(1).user)
+        self.queue.append(rollback.Old(user=self.queue.pop().user))
+        hold = rollback.Old(user=self.keys["key"].user)
+        self.keys.delete("key")
+        self.keys.put("key", hold)
+
+    rollback = Rollback(kind)
+    code = rollback.after(overwrite)
+    assert code.table[1] == code.queue[0] == code.keys["key"] == rollback.New(user="ada", paid=False)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> None:
+    def swap(self: Any, _: Any) -> None:
+        self.table[1], self.table[2] = self.table[2], self.table[1]
+
+    rollback = Rollback(kind)
+    rollback.store = run(lambda self, _: self.table.update({2: rollback.Old(user="bob")}), rollback.store, rollback.Old)
+    code = rollback.after(swap)
+    assert code.table == {1: rollback.New(user="bob", paid=False), 2: rollback.New(user="ada", paid=True)}
+
+
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+def test_item_inserted_into_a_queue_does_not_get_the_unknown_field_of_another(is_rebuilt: bool) -> None:
+    def insert(self: Any, _: Any) -> None:
+        if is_rebuilt:
+            self.queue = Queue([rollback.Old(user="bob"), *self.queue])
+        else:
+            self.queue.insert(0, rollback.Old(user="bob"))
+
+    rollback = Rollback("dataclass")
+    assert [(hold.user, hold.paid) for hold in rollback.after(insert).queue] == [("bob", False), ("ada", True)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -310,7 +451,7 @@ def test_upgrade_never_gets_default_for_field_that_a_copy_has_lost(kind: str, de
 @pytest.mark.parametrize("kind", KINDS)
 def test_upgrade_gets_default_of_removed_field_for_instance_that_predates_it(kind: str) -> None:
     def note(price: Any) -> Any:
-        seen.append(unknown_fields(price))
+        seen.append(dict(unknown_fields(price)))
         return price
 
     seen: list[Any] = []
@@ -405,6 +546,41 @@ def test_upgrade_cannot_store_one_value_under_two_keys() -> None:
     price = make_class("dataclass", "Price", cents=0)
     leader = upgraded_key(price(), price, lambda self: self.keys.put("copy", self.keys["key"]))
     assert "store a copy" in str(leader.executor.failures)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_upgrade_fails_unless_it_reads_or_drops_each_old_field(kind: str) -> None:
+    new = make_class(kind, "Account", owner="")
+    store = stored(make_class(kind, "Account", user="", credit=0)(user="ada", credit=500))
+
+    _, failure = upgraded(store, new, lambda old: new(owner=unknown_fields(old)["user"]))
+    assert "has not read the old field Account.credit" in failure
+    assert "drop=['credit']" in failure
+
+    code, failure = upgraded(store, new, lambda old: new(owner=unknown_fields(old, drop=["credit", "absent"])["user"]))
+    assert (failure, code.plain) == ("", new(owner="ada"))
+
+
+@pytest.mark.parametrize("kind", WITH_DICT)
+def test_upgrade_in_place_must_read_the_old_field_of_each_instance(kind: str) -> None:
+    def convert(account: Any) -> Any:
+        account = copy.copy(account)
+        account.owner = unknown_fields(account)["user"]
+        if next(reads_credit):
+            account.balance = unknown_fields(account).get("credit")
+        return account
+
+    new = make_class(kind, "Account", owner="", balance=0)
+    store = stored(make_class(kind, "Account", user="", credit=0)(user="ada", credit=500))
+    reads_credit = iter([True, True, True, False, True])
+    assert "has not read the old field Account.credit" in upgraded(store, new, convert)[1]
+    reads_credit = iter([True] * 5)
+    assert upgraded(store, new, convert)[0].plain == new(owner="ada", balance=500)
+
+
+def test_drop_refuses_a_single_name() -> None:
+    with pytest.raises(TypeError, match=r"write drop=\['note'\]"):
+        unknown_fields(object(), drop="note")
 
 
 @pytest.mark.parametrize("kind", KINDS)

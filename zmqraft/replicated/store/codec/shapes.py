@@ -17,7 +17,7 @@ from functools import cached_property
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
-from zmqraft.replicated.store.codec.frozen import freeze, read_only_class
+from zmqraft.replicated.store.codec.frozen import copy_as, freeze, read_only_class, read_only_vars_class
 from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
 from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOWN
 
@@ -120,9 +120,12 @@ class Shape(Kind):
             return self.cls
         # Replace each `cached_property` with a plain property. Readers share a read-only instance, so they would also
         # share its cached value, which they could modify.
-        members = inspect.getmembers_static(self.cls, lambda member: isinstance(member, cached_property))
-        uncached = {name: property(member.func) for name, member in members}
+        uncached = {name: property(member.func) for name, member in _cached_properties(self.cls).items()}
         return read_only_class(self.cls, self._thaw, **uncached)
+
+    def values_of(self, value: Any) -> list[Any]:
+        """Return the values of the fields of an instance, with `UNSET` for a missing one."""
+        return [self._get(value, name) for name in self.names]
 
     def split(self, value: Any) -> Sequence[Any]:
         if self._descriptors:
@@ -148,7 +151,7 @@ class Shape(Kind):
 
     def _parts(self, value: Any) -> list[Any]:
         """Like `split`, but without its checks, since an upgrade may copy an instance before it sets all fields."""
-        return [self._get(value, name) for name in self.names]
+        return self.values_of(value)
 
     def _get(self, value: Any, name: str) -> Any:
         return getattr(value, name, UNSET)
@@ -205,6 +208,20 @@ class ModelShape(Shape):
         # If a model allows extras and validates assignments, then pydantic treats the `UNKNOWN` entry of its `__dict__`
         # as an extra at the next assignment. So such a model cannot carry unknown fields.
         self.can_carry = not (self._allows_extra and cls.model_config.get("validate_assignment"))
+        #: After `keep_type`, the class of the ``__dict__`` of a read-only instance.
+        self._vars_class: type | None = None
+
+    def keep_type(self) -> None:
+        """If the model extends another, protect read-only instances through their ``__dict__``, and not by a subclass.
+
+        To serialize ``Base | Model``, pydantic looks for the exact type of the value. Failing that, it takes the first
+        class that fits, and so omits the fields that ``Base`` lacks.
+        """
+        bases = [base for base in self.cls.__mro__[1:] if hasattr(base, "__pydantic_fields_set__")]
+        extends_model = any(base.__module__.partition(".")[0] != "pydantic" for base in bases)
+        # A validated assignment replaces the whole `__dict__`, so only a subclass can refuse it.
+        if extends_model and self.is_mutable and not self.cls.model_config.get("validate_assignment"):
+            self._vars_class = read_only_vars_class(self.cls, _cached_properties(self.cls))
 
     @property
     def private_names(self) -> dict[str, bool]:
@@ -225,7 +242,11 @@ class ModelShape(Shape):
         return [*super()._parts(value), None if is_trivial else self.state(value)]
 
     def join_frozen(self, parts: list[Any]) -> Any:
-        value = super().join_frozen(parts)
+        if self._vars_class is None:
+            value = super().join_frozen(parts)
+        else:
+            value = self.join(parts)
+            object.__setattr__(value, "__dict__", copy_as(self._vars_class, vars(value)))
         for name in ("__pydantic_extra__", "__pydantic_private__"):
             if getattr(value, name) is not None:
                 object.__setattr__(value, name, freeze(getattr(value, name)))
@@ -261,6 +282,10 @@ class ModelShape(Shape):
         object.__setattr__(value, "__pydantic_extra__", extra)
         object.__setattr__(value, "__pydantic_private__", private)
         return value
+
+
+def _cached_properties(cls: type) -> dict[str, Any]:
+    return dict(inspect.getmembers_static(cls, lambda member: isinstance(member, cached_property)))
 
 
 def _caches_hash(cls: type) -> bool:
