@@ -88,7 +88,9 @@ class ChaosCluster(ProcessCluster):
         self.compactions: list[str] = []
         self._network = network
         urls = {peer_id: network.url(peer_id) for peer_id in [*members, *spares]}
-        super().__init__(directory, urls, has_keys=has_keys, indexFileCapacity=index_file_capacity)
+        super().__init__(
+            directory, urls, has_keys=has_keys, insecure=not has_keys, indexFileCapacity=index_file_capacity
+        )
         #: The key files of the client processes, and of the run's own requests. Both are None without keys.
         self.writer_key = self._client_key
         self.admin_key = self.keys / "admin" if has_keys else None

@@ -41,7 +41,7 @@ forbid_netlink()
 peer_type, state = (Peer, KeyValue()) if layer == "objects" else (ZmqRaft, None)
 try:
     with (
-        peer_type("a", {"a": url}, state, data_dir="data", secret="s", bind=bind),
+        peer_type("a", {"a": url}, state, data_dir="data", secret="s", insecure=True, bind=bind),
         ZmqRaftClient(url, secret="s") as client,
     ):
         client.request_config()

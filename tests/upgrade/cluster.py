@@ -69,7 +69,9 @@ class UpgradedCluster(ProcessCluster):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def launch(self, peer_id: str, *arguments: str, prefix: Sequence[str] = (), **options: Any) -> Process:
-        prefix = self._network.prefix(peer_id) if self._network else prefix
+        if self._network:
+            # This is the changelog's step for a cluster without keys.
+            prefix = (*self._network.prefix(peer_id), "env", "ZMQRAFT_INSECURE=1")
         return super().launch(peer_id, *arguments, prefix=prefix, **options)
 
     def status(self, peer_id: str) -> dict[str, Any]:

@@ -130,7 +130,10 @@ def prompted_lines(names: Sequence[str], **settings: Any) -> Iterator[str]:
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     directory = expand_path(state_home) / "zmqraft"
     directory.mkdir(parents=True, exist_ok=True)
-    history = FileHistory(str(directory / "console_history"))
+    path = directory / "console_history"
+    path.touch(0o600)
+    path.chmod(0o600)  # It has the values of `kv put`, and any --secret.
+    history = FileHistory(str(path))
     session: PromptSession[str] = PromptSession(completer=WordCompleter([*names]), history=history, **settings)
     while True:
         try:

@@ -20,7 +20,7 @@ from zmqraft.cli.options import (
     standard_input,
 )
 from zmqraft.cli.output import Output, encode_data, to_json
-from zmqraft.cli.run import run_peer, www_option
+from zmqraft.cli.run import insecure_option, run_peer, www_option
 from zmqraft.config.settings import Settings
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
@@ -59,6 +59,7 @@ def kv() -> None:
 
 @kv.command()
 @www_option
+@insecure_option
 @peer_options
 def run(settings: Settings) -> int:
     """Run a peer of a key-value store.

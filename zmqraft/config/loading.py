@@ -43,6 +43,13 @@ def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **ove
         return Settings.from_mapping(mapping, **overrides)
 
 
+def load_local_settings(path: Path) -> Settings:
+    """Load the file of `Peer.local` as `load_settings` does, but even if its directory is a copy."""
+    mapping = read_config_file(path)
+    with _prefixed(f"{path}: {NAMESPACE_DEFAULT}."):
+        return Settings.from_mapping(mapping)
+
+
 def load_for_clients(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> ClientSettings:
     """Return a client's settings from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
@@ -149,8 +156,24 @@ def _prefixed(prefix: str) -> Iterator[None]:
 def _error_context(path: str | Path, namespace: str) -> Iterator[Mapping[str, Any]]:
     """Yield the settings in a file, and prefix validation errors with its path and the namespace."""
     mapping = read_config_file(path, namespace)
+    if mapping.get("local"):
+        _reject_copy(expand_path(path).resolve(), mapping)
     with _prefixed(f"{path}: {namespace}."):
         yield mapping
+
+
+def _reject_copy(file: Path, mapping: Mapping[str, Any]) -> None:
+    """Raise ConfigurationError if a file of `Peer.local` was copied with the data, and so leads to the original."""
+    match mapping:
+        case {"id": str(peer_id), "data": {"path": str(original)}}:
+            # If either directory is missing, only the file was copied, or a container knows the data by another path.
+            with contextlib.suppress(OSError):
+                if not (file.parent / peer_id).samefile(Path(original, peer_id)):
+                    raise ConfigurationError(
+                        f"{file.parent} is a copy of {original}, and {file.name} still leads to that original. To use "
+                        f"the copy, open it with Peer.local() or ZmqRaft.local() first. To use the original, pass "
+                        f"{Path(original, file.name)}"
+                    )
 
 
 def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Mapping[str, Any]:

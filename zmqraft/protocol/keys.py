@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import zmq
 from zmq.utils import z85
 
-from zmqraft._user_files import expand_path, read_text
+from zmqraft._user_files import TEXT_ENCODING, expand_path, read_text
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import NO_KEY, split_key
 
@@ -85,19 +85,37 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
             raise
         raise ConfigurationError(f"{error}; {remedy}") from None
     for number, line in enumerate(lines, 1):
-        content, _, _comment = line.partition("#")
-        words = content.split(maxsplit=2)
-        if not words:
-            continue
-        kind = words[0]
-        key = words[1] if len(words) > 1 else ""
-        name = words[2] if len(words) > 2 else ""
-        if kind not in (_SECRET, *_ROLES):
-            # Do not quote the line, which may contain a secret.
-            raise ConfigurationError(f"{path}, line {number}: must begin with {', '.join(_ROLES)} or {_SECRET}")
-        if not _KEY.match(key):
-            raise ConfigurationError(f"{path}, line {number}: a key has 64 hexadecimal digits")
-        yield KeyLine(kind, key.lower(), name.strip())
+        if key_line := _parse_line(line, f"{path}, line {number}"):
+            yield key_line
+
+
+def _parse_line(line: str, location: str) -> KeyLine | None:
+    """Parse a line of a key file, or return None if it is blank or a comment. Raises ConfigurationError."""
+    content, _, _comment = line.partition("#")
+    words = content.split(maxsplit=2)
+    if not words:
+        return None
+    kind = words[0]
+    key = words[1] if len(words) > 1 else ""
+    name = words[2] if len(words) > 2 else ""
+    if kind not in (_SECRET, *_ROLES):
+        # Do not quote the line, which may contain a secret.
+        raise ConfigurationError(f"{location}: must begin with {', '.join(_ROLES)} or {_SECRET}")
+    if not _KEY.match(key):
+        raise ConfigurationError(f"{location}: a key has 64 hexadecimal digits")
+    return KeyLine(kind, key.lower(), name.strip())
+
+
+def listed_roles(path: Path) -> dict[str, KeyRole]:
+    """Return the lowest role of each key in the valid lines of an authorized keys file. Raises OSError."""
+    roles: dict[str, KeyRole] = {}
+    for text in path.read_text(encoding=TEXT_ENCODING, errors="replace").splitlines():
+        with contextlib.suppress(ConfigurationError):
+            line = _parse_line(text, str(path))
+            if line is not None and line.kind in _ROLES:
+                role = _ROLES[line.kind]
+                roles[line.key] = min(role, roles.get(line.key, role))
+    return roles
 
 
 def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:

@@ -117,7 +117,9 @@ def test_prompt_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
         keys.send_text("inf\t\ninfo\n\x03\x04")
         lines = prompted_lines(["info"], input=keys, output=DummyOutput())
         assert list(lines)[1:] == ["info"]
-    assert "+info" in (tmp_path / "zmqraft" / "console_history").read_text()
+    history = tmp_path / "zmqraft" / "console_history"
+    assert "+info" in history.read_text()
+    assert history.stat().st_mode & 0o777 == 0o600
 
 
 def test_missing_prompt_toolkit_suggests_extra(

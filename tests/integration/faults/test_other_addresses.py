@@ -21,6 +21,7 @@ from support.command import (
 )
 from support.network.tcp_proxy import Links
 from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
@@ -112,6 +113,7 @@ def test_copy_of_replica_never_joins_the_original(
     tmp_path: Path, is_compacted: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     create_key(tmp_path / "keys" / "2", "writer")
+    create_key(tmp_path / "keys" / "admin", "admin")
     both = cluster_settings(tmp_path, 2, keys=tmp_path / "keys")
     member, spare = (replace(each, peers=each.peers[:1], spares=each.peers[1:]) for each in both)
     with SteadyCluster() as cluster:
@@ -124,6 +126,11 @@ def test_copy_of_replica_never_joins_the_original(
     url = with_key(free_url(), split_key(member.url)[1])
     assert link_to_first(with_first_at(spare, url)) == url
     assert ("update the list of peers" in caplog.text) == is_compacted
+    with (
+        build_peer(with_first_at(spare, url)) as copy,
+        ZmqRaftPeerClient(copy.url, secret=SECRET, keys=tmp_path / "keys" / "admin", timeout=WAIT_TIMEOUT_S) as client,
+    ):
+        assert dict(client.request_config().peers) == {"1": url}
 
 
 def test_copy_of_replica_needs_an_address_for_every_member(tmp_path: Path) -> None:

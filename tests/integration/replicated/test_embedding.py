@@ -26,6 +26,7 @@ def test_works_without_reaching_advertised_address(tmp_path: Path, has_keys: boo
         options["keys"] = tmp_path / "keys" / "a"
         url += f"?key={key_of_peer(options['keys']).public}"
 
+    options["insecure"] = not has_keys
     active, standby = (Peer("a", {"a": url}, store, bind=f"0.0.0.0:{bound}", **options) for store in stores)
     with active, standby:
         wait_for(lambda: active.ready and standby.ready, "both workers")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zmqraft.asyncio
-from support.command import WAIT_TIMEOUT_S, free_url
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, run_command
 from support.process import run_process
 from zmqraft import Client, KeyValue, Observer, Peer, Replicated
 from zmqraft.config.loading import load_settings
@@ -89,6 +89,24 @@ def test_copy_is_independent(used: Path) -> None:
         client.apply(KeyValue.put, "key", "new")
         peer.refresh()
         assert (kv.get("key"), url_of(used)) == ("old", url)
+
+
+def test_file_of_a_copy_never_leads_to_the_original(used: Path) -> None:
+    config = shutil.copytree(used, used.with_name("copy")) / "zmqraft.json"
+    with Peer.local(kv := KeyValue(), used) as peer:
+        assert_fails_in_one_line(run_command("kv", "delete", "key", "-c", config), "is a copy of", "Peer.local()")
+        for load in (Client.from_config, load_settings):
+            with pytest.raises(ConfigurationError, match="is a copy of"):
+                load(config)
+        peer.refresh()
+        assert kv.get("key") == "old"
+
+
+def test_file_is_usable_through_a_link_or_without_the_data(used: Path) -> None:
+    link = used.with_name("link")
+    link.symlink_to(used)
+    shutil.copy(used / "zmqraft.json", used.parent)
+    assert url_of(link) == url_of(used.parent) == url_of(used)
 
 
 def test_refuses_directory_that_is_in_use_under_another_path(used: Path) -> None:

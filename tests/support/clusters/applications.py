@@ -70,12 +70,13 @@ class KeyValueCluster(ProcessCluster):
 
         ``code`` runs first, and may extend the list ``objects`` and the dict ``options``.
         """
-        own = {"secret": SECRET}
+        own: dict[str, Any] = {"secret": SECRET}
         if self._client_key:
             own["keys"] = str(self.keys / node if node in self.urls else self._client_key)
         if node in self.urls:
             own["data_dir"] = str(self.directory / "data")
             if self.network:
+                own["insecure"] = not self._client_key
                 own["pub"] = f"tcp://{self.network.name(node)}:{PORT + 1}"
         arguments = json.dumps([node, {each: self.urls[each] for each in listed or self.urls}, own | options, code])
         prefix = self.network.prefix(node) if self.network else ()

@@ -117,7 +117,7 @@ def test_rotates_full_file() -> None:
         ("rename", "/data/raft.pers.tmp"),
         ("sync_directory", "/data"),
     ]
-    kept = "raft.pers-2023-11-14-221320-0000"
+    kept = "raft.pers-2023-11-14-221320-0000.old"
     assert disk.listdir("/data") == ["raft.pers", kept]
     assert inner.content(f"/data/{kept}") == old
     assert records(inner.content("/data/raft.pers")) == [

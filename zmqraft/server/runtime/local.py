@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from zmqraft._user_files import expand_path
-from zmqraft.config.loading import NAMESPACE_DEFAULT, load_settings, read_config_file
+from zmqraft.config.loading import NAMESPACE_DEFAULT, load_local_settings, read_config_file
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
 from zmqraft.storage import OS_FILE_SYSTEM, lock_directory
@@ -105,7 +105,7 @@ def _prepare(path: Path) -> bool:
     if not path.exists():
         _write(path)
         return True
-    settings = load_settings(path)
+    settings = load_local_settings(path)
     has_moved = Path(settings.data.path) != path.parent
     _, port = host_and_port(settings.url)
     if (lock := _try_lock(path.parent / _PEER_ID)) is None:

@@ -18,6 +18,7 @@ from zmqraft._logging import get_logger
 from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.endpoints import Endpoint, endpoint_of
+from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import host_and_port, is_loopback, tcp_url
 
 logger = get_logger(__name__)
@@ -70,6 +71,11 @@ def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
         return context.socket(zmq.ROUTER)
 
 
+def is_loopback_only(keys: Keys | None, *, insecure: bool = False) -> bool:
+    """Return whether other hosts must not reach a socket, because nothing would authenticate them."""
+    return keys is None and not insecure and os.environ.get("ZMQRAFT_INSECURE") != "1"
+
+
 def bind_router(
     router: zmq.Socket[bytes], settings: Settings, is_closing: Callable[[], bool], *, on_bound: Callable[[], None]
 ) -> str | None:
@@ -87,10 +93,11 @@ def bind_router(
     peer_urls = []
     if not settings.router_bind:
         peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
+    loopback_only = is_loopback_only(settings.keys, insecure=settings.insecure)
 
     def listen(url: str, fallback: str | None = None) -> str:
         bound = []
-        for address in bind(router, url, peer_urls, is_closing, fallback):
+        for address in bind(router, url, peer_urls, is_closing, fallback, loopback_only=loopback_only):
             bound.append(address)
             on_bound()
         # False sorts before True, so this prefers an address that other machines can reach.
@@ -119,6 +126,8 @@ def bind(
     peer_urls: Sequence[str] = (),
     is_closing: Callable[[], bool] = lambda: False,
     fallback: str | None = None,
+    *,
+    loopback_only: bool = False,
 ) -> Iterator[str]:
     """Bind every local address that a URL resolves to.
 
@@ -128,15 +137,23 @@ def bind(
         peer_urls: The URLs of the peers that must be able to connect. Empty if the bind address was set explicitly.
         is_closing: Interrupts name resolution by returning True.
         fallback: The URL to bind instead if ``url`` is not local, as with port forwarding.
+        loopback_only: Whether to refuse any other address.
 
     Yields:
         Each numeric URL right after binding it, while it is the socket's ZMQ_LAST_ENDPOINT.
 
     Raises:
-        ConfigurationError: The host name did not resolve in time, an address is in use, or no address is local.
+        ConfigurationError: The host name did not resolve in time, an address is in use or refused, or no address is
+            local.
         ClosedError: ``is_closing`` returned True.
     """
     urls = _numeric_urls(url, peer_urls, is_closing)
+    if loopback_only and not all(map(is_loopback, urls)):
+        # This omits the setting ``insecure``, because 0.2.0 refuses a shared file that has it.
+        raise ConfigurationError(
+            f"refusing to listen on {url} without keys: anyone who can reach it could read and change all data. Use "
+            "keys (see `zmqraft init`). Or, on a network that you fully trust, set ZMQRAFT_INSECURE=1"
+        )
     # Binding copies this option, for connections that have ended. With the default, their backlog can hang a close.
     listener.linger = 0
     errors = []
@@ -155,7 +172,7 @@ def bind(
     if has_bound_nothing:
         if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
             raise ConfigurationError(_explain(url, errors[0])) from errors[0]
-        yield from bind(listener, fallback, peer_urls, is_closing)
+        yield from bind(listener, fallback, peer_urls, is_closing, loopback_only=loopback_only)
 
 
 def _check_interfaces(url: str) -> None:

@@ -27,7 +27,7 @@ from zmqraft.protocol.url import with_key
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
-from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.binding import bind, is_loopback_only
 from zmqraft.server.transport.tracking import send_tracked
 from zmqraft.storage import StatePersistence
 
@@ -67,7 +67,8 @@ class BroadcastStateMachine(StateMachineBase):
         bind: The URL to bind. Defaults to ``url``.
         heartbeat_interval: The interval between heartbeats, in seconds.
         persistence: Stores the last applied index across restarts. It is closed with the state machine.
-        keys: Enables CURVE encryption, and restricts subscriptions to authorized keys.
+        keys: Enables CURVE encryption, and restricts subscriptions to authorized keys. Without keys, the address must
+            be loopback, unless ``ZMQRAFT_INSECURE=1`` is set.
 
     Attributes:
         url: The URL advertised to subscribers.
@@ -88,6 +89,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._bind = bind or url
         # The URLs of the other peers, from which `bind` learns whether this socket must accept remote connections.
         self._peer_urls: list[str] = []
+        self._is_loopback_only = is_loopback_only(keys)
         self._heartbeat_interval = heartbeat_interval
         self.dropped: Counter[str] = Counter()
         self._persistence = persistence
@@ -139,6 +141,7 @@ class BroadcastStateMachine(StateMachineBase):
             # A peer with a plaintext URL serves clients without keys, so its broadcast must be plaintext too.
             keys=settings.keys if settings.plain_url is None else None,
         )
+        machine._is_loopback_only = is_loopback_only(settings.keys, insecure=settings.insecure)
         if broadcast.bind is None:
             machine._peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
         return machine
@@ -184,7 +187,7 @@ class BroadcastStateMachine(StateMachineBase):
         if self._access is not None:
             self._access.keys.secure_server(socket)
         # `bind` yields after each address, and `track_listener` applies to the address that was bound last.
-        for _ in bind(socket, self._bind, self._peer_urls):
+        for _ in bind(socket, self._bind, self._peer_urls, loopback_only=self._is_loopback_only):
             self._resources.enter_context(limits.track_listener(socket, self.dropped))
         self._socket = socket
 

@@ -232,7 +232,7 @@ def open_guarded(path: str, flags: int) -> int:
     is_write = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
     if is_write and _is_root() and Path(path).parent.stat().st_uid != 0:
         flags |= os.O_NOFOLLOW
-    return os.open(path, flags, 0o666)
+    return os.open(path, flags, 0o600)
 
 
 def _pread(handle: int, size: int, offset: int) -> bytes:

@@ -1,6 +1,7 @@
-"""Replace a file or directory, keeping the old version under a timestamped name like ``snap-2026-11-23-025359-4920``.
+"""Replace a file or directory, keeping the old version under a name like ``snap-2026-11-23-025359-4920.old``.
 
-An old version under such a name is called *rotated*.
+An old version under such a name is called *rotated*, and is deleted once there are enough newer ones. A timestamped
+name without the suffix is a backup, made by zmq-raft or by ``zmqraft data recover``, and is never deleted.
 
 Replacing a file is atomic: even after a crash, its path refers to the complete old or the complete new content.
 """
@@ -29,18 +30,19 @@ _NO_LINKS: Final = frozenset({errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errn
 _COPY_SIZE: Final = 1 << 20
 
 _TIMESTAMP: Final = r"-\d{4}-\d{2}-\d{2}-\d{6}-\d{4}"
+_ROTATED_SUFFIX: Final = ".old"
 
 
-def _rotated_name(fs: FileSystem, path: str) -> str:
+def _timestamped_name(fs: FileSystem, path: str, suffix: str = "") -> str:
     """Return an unused name for an old version of ``path``."""
-    # The name ends with the UTC time, the milliseconds and one counter digit. If all ten digits are taken, the next
+    # The name has the UTC time, the milliseconds and one counter digit. If all ten digits are taken, the next
     # millisecond is used, so that the names still sort by age.
     now_ms = int(fs.now_seconds() * 1000)
     attempt = 0
     while True:
         seconds, milliseconds = divmod(now_ms + attempt // 10, 1000)
         date = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d-%H%M%S")
-        name = f"{path}-{date}-{milliseconds:03d}{attempt % 10}"
+        name = f"{path}-{date}-{milliseconds:03d}{attempt % 10}{suffix}"
         if fs.kind(name) is None:
             return name
         attempt += 1
@@ -50,7 +52,7 @@ def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
     """Return the rotated versions of a path except the newest ``kept_max``, or [] if listing fails."""
     directory = PurePath(path).parent
     name = PurePath(path).name
-    pattern = re.compile(re.escape(name) + _TIMESTAMP)
+    pattern = re.compile(re.escape(name) + _TIMESTAMP + re.escape(_ROTATED_SUFFIX))
     try:
         names = [str(directory / entry) for entry in fs.listdir(str(directory)) if pattern.fullmatch(entry)]
     except OSError as error:
@@ -83,7 +85,7 @@ def replace_file(fs: FileSystem, source: str, path: str, *, kept_max: int = ROTA
     """
     if kept_max and fs.kind(path) is not None:
         try:
-            fs.link(path, _rotated_name(fs, path))
+            fs.link(path, _timestamped_name(fs, path, _ROTATED_SUFFIX))
         except OSError as error:
             if error.errno not in _NO_LINKS:
                 raise
@@ -95,7 +97,7 @@ def replace_file(fs: FileSystem, source: str, path: str, *, kept_max: int = ROTA
 
 def rotate_directory(fs: FileSystem, path: str) -> None:
     """Durably rename a directory to a timestamped name."""
-    fs.rename(path, _rotated_name(fs, path))
+    fs.rename(path, _timestamped_name(fs, path, _ROTATED_SUFFIX))
     fs.sync_directory(str(PurePath(path).parent))
 
 
@@ -111,7 +113,7 @@ def remove_tree(fs: FileSystem, path: str) -> None:
 
 def backup_file(fs: FileSystem, path: str, directory: str) -> str:
     """Durably copy a file into ``directory`` under a timestamped name, and return the copy's path."""
-    name = _rotated_name(fs, str(PurePath(directory) / PurePath(path).name))
+    name = _timestamped_name(fs, str(PurePath(directory) / PurePath(path).name))
     temporary = name + TEMPORARY_SUFFIX
     with fs.open_scoped(path) as source, fs.open_scoped(temporary, write=True, truncate=True) as target:
         offset = 0

@@ -5,7 +5,7 @@ These files share one directory::
     snap                the current snapshot; once created, it always exists
     snap.next           a complete local snapshot, pending until the log may be compacted
     snap.received       a complete snapshot from a leader, installed immediately
-    snap-DATE           replaced snapshots
+    snap-DATE.old       replaced snapshots
     *.tmp               being written
 
 `LogSnapshots.activate` never moves to a lower index, so a snapshot written in the background cannot replace a newer

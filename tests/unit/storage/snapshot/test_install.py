@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -33,10 +34,10 @@ def test_archives_replaced_log_and_snapshot(disk: ProbeFileSystem, log: FileLog)
     fill(log, 20)
     before = log.snapshot
     log.install(receive(log, 30))
-    assert disk.listdir("/data") == ["log", "log-2023-11-14-221320-0000", "snap", "snap-2023-11-14-221320-0000"]
+    assert disk.listdir("/data") == ["log", "log-2023-11-14-221320-0000.old", "snap", "snap-2023-11-14-221320-0000.old"]
     assert log.index_files() == [("/data/log/00000/00/00/0000000000001f.rlog", 31, 30)]
     assert before.read(0, 9) == b""
-    kept = FileLog.open("/data/log-2023-11-14-221320-0000", "/data/snap-2023-11-14-221320-0000", fs=disk)
+    kept = FileLog.open("/data/log-2023-11-14-221320-0000.old", "/data/snap-2023-11-14-221320-0000.old", fs=disk)
     assert len(read_all(kept)) == 20
     kept.close()
     fill(log, 20, 2)
@@ -54,9 +55,23 @@ def test_keeps_newest_archived_logs() -> None:
     remove = log.begin_prune(None)
     assert remove is not None
     remove()
-    assert names(disk) == ["log", "log-2023-11-14-221324-0000", "log-2023-11-14-221325-0000", "snap"]
+    assert names(disk) == ["log", "log-2023-11-14-221324-0000.old", "log-2023-11-14-221325-0000.old", "snap"]
     assert log.begin_prune(None) is None
     log.close()
+
+
+def test_never_deletes_the_backups_of_others(tmp_path: Path) -> None:
+    """zmq-raft and ``zmqraft data recover`` give their backups such names."""
+    backups = [tmp_path / f"{name}-2024-03-01-120000-0000" for name in ("snap", "log")]
+    backups[0].touch()
+    backups[1].mkdir()
+    log = FileLog.open(tmp_path / "log", tmp_path / "snap", old_snapshots_max=0)
+    log.install(receive(log, 30))
+    remove = log.begin_prune()
+    assert remove is not None
+    remove()
+    log.close()
+    assert {*tmp_path.glob("*-*")} == {*backups}
 
 
 def test_closes_files_of_replaced_log(disk: ProbeFileSystem, log: FileLog) -> None:
@@ -66,7 +81,7 @@ def test_closes_files_of_replaced_log(disk: ProbeFileSystem, log: FileLog) -> No
     log.install(receive(log, 100))
     # The probe still uses the name under which the file was opened.
     assert [path for path in disk.open_paths.values() if "snap" not in path] == ["/data/log.new"]
-    assert names(disk) == ["log", "log-2023-11-14-221320-0000", "snap"]
+    assert names(disk) == ["log", "log-2023-11-14-221320-0000.old", "snap"]
     fill(log, 20, 2)
     log.close()
 

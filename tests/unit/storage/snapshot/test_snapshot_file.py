@@ -46,7 +46,7 @@ def test_write_order() -> None:
         ("rename", "/snap.tmp"),
         ("sync_directory", "/"),
     ]
-    assert disk.listdir("/") == ["snap", "snap-2023-11-14-221320-0000"]
+    assert disk.listdir("/") == ["snap", "snap-2023-11-14-221320-0000.old"]
     assert not disk.open_paths
 
 
