@@ -171,7 +171,12 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("lost data", ["a"], "leader", {"followers": {"a": {"contactSeconds": 0, "hasLostData": True}}}),
     ("diverged replicas", ["a", "leader"], "leader", {"diverged": {"a": [5, 9]}}),
     ("behind", ["a"], "a", {"log": {"last_applied": -20_000}}),
-    ("stalled state machine", ["a"], "a", {"applyDelaySeconds": 5.0, "log": {"last_applied": -20_000}}),
+    (
+        "stalled state machine",
+        ["a"],
+        "a",
+        {"applyDelaySeconds": 5.0, "applyStallSeconds": 5.0, "log": {"last_applied": -20_000}},
+    ),
     (None, [], "a", {"applyDelaySeconds": 2.0}),
     (None, [], "a", {"applyDelaySeconds": 15.0, "applyStallSeconds": 0.5}),
     ("cannot catch up", ["a"], "leader", {"laggingReaders": {"a": "slow"}}),

@@ -126,7 +126,7 @@ def test_write_failure_exits_1(one: Path, tmp_path: Path, monkeypatch: pytest.Mo
         update = client.submit_update(b"does not")
         assert process.finish() == 1
         assert not update.done()
-        client.close()
+        client.close(wait=False)
     (line,) = process.log
     assert "CRITICAL zmqraft.server.runtime.peer: a: stopped: " in line
     assert str(tmp_path / "data/a") in line
