@@ -596,6 +596,14 @@ cdef class RequestReader:
             return None
         return self._first_index + stored - 1
 
+    def payload(self, int64_t index):
+        """Return the data of an update in the current batch. Raises IndexError."""
+        cdef int64_t position = index - self._first_index
+        if index < self._first_index or position >= self.batch.count:
+            raise IndexError(f"entry {index} is not in the current batch")
+        cdef uint64_t start = self.batch.offsets[position] + ENTRY_HEADER_SIZE
+        return bytes_of(Span(self.batch.data + start, self.batch.offsets[position + 1] - start))
+
     cdef int _grow(self) except -1 nogil:
         """Create the hash table of the batch's request ids, or double its size."""
         cdef Py_ssize_t size = max(2 * self._table_size, 2048)

@@ -265,11 +265,11 @@ class Database(StateMachineBase):
             raise CommandError(json.loads(line))
         return line.rstrip()
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         with closing(self.connect()) as source, TemporaryDirectory(dir=self.scratch) as directory:
             source.execute("BEGIN")
             source.execute("SELECT * FROM raft_progress").fetchall()  # the first read fixes what `source` sees
-            yield b""  # the rest runs in another thread, while updates continue
+            yield  # the rest runs in another thread, while updates continue
             path = Path(directory, "copy")
             with closing(sqlite3.connect(path)) as copy:
                 source.backup(copy)

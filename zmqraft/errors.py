@@ -155,7 +155,8 @@ class NotSupportedError(RequestError):
     """The peer does not support the request, or this process does not support the format of a response or of data.
 
     Usually, the peer runs zmq-raft or another version of zmqraft. A peer that serves replicated objects also refuses
-    raw updates from a log client with this error. Nothing was changed.
+    raw updates from a log client with this error, and so does a leader for an update whose request id is already used
+    for other data. Nothing was changed.
     """
 
 
@@ -227,16 +228,20 @@ class RequestTimeoutError(RequestError, TimeoutError):
 
 
 class ResultForgottenError(RequestError):
-    """An update is committed and applied, but its result is not available.
+    """An update is committed, but its outcome is not available: the state machine may have rejected it.
 
-    Peers keep only recent results, and have none for the entries of a snapshot. A zmq-raft leader has none at all.
+    Peers keep only recent results, in memory. They have none for the entries of a snapshot, or for those that a state
+    on disk has applied before a restart. A zmq-raft leader has none at all. Query the state to learn the outcome.
 
     Attributes:
         index: The log index of the update.
     """
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"the update is committed as entry {index}, but its result is no longer known")
+        super().__init__(
+            f"the update is committed as entry {index}, but its result is no longer known, so the state machine may "
+            "have rejected it; query the state to learn the outcome"
+        )
         self.index = index
 
     def __reduce__(self) -> tuple[object, ...]:

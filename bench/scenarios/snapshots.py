@@ -45,7 +45,7 @@ class AllAtOnce(StateMachineBase):
         self.values[key] = value
         return b"%d" % len(self.values)
 
-    def snapshot(self) -> bytes | Iterator[bytes]:
+    def snapshot(self) -> bytes | Iterator[bytes | None]:
         return json.dumps(self.values).encode()
 
     def restore(self, snapshot: SnapshotBase) -> None:
@@ -57,9 +57,9 @@ class AllAtOnce(StateMachineBase):
 class InSlices(AllAtOnce):
     """Its snapshot is the generator of docs/log-layer.md."""
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         items = iter(dict(self.values).items())
-        yield b""
+        yield
         while part := dict(islice(items, 500)):
             yield json.dumps(part).encode() + b"\n"
 

@@ -206,7 +206,9 @@ def test_forced_snapshot_drops_the_retained_entries_and_needs_no_third_file() ->
 
     class Watching(Total):
         def snapshot(self) -> Any:
-            yield super().snapshot()
+            state = super().snapshot()
+            yield
+            yield state
             seen.append(service.snapshot_files())
 
     service = Service(Watching, keep_bytes=5 * SIZE)
@@ -327,6 +329,22 @@ def test_replay_without_a_waiting_snapshot_captures_after_the_guards_check(step:
         assert (service.peer.log.snapshot.index, service.peer.log.snapshot.read(0, 9)) == (11, b"10")
     else:
         assert service.snapshot_files() == ["snap"]
+
+
+def test_replay_pauses_within_a_batch_for_a_generator_over_the_live_state() -> None:
+    class Streaming(Total):
+        def snapshot(self) -> Any:
+            yield b""
+            yield super().snapshot()
+
+    service = Service(keep_bytes=10 * SIZE)
+    service.write(19)
+    service.kill("1")
+    service.peer.disk.unlink("/data/snap.next")
+    service.deploy(Streaming)
+    service.write(1)
+    assert (service.peer.log.snapshot.index, service.peer.log.snapshot.read(0, 9)) == (11, b"10")
+    assert service.peer.machine.total == 20
 
 
 def test_unfinished_snapshot_stalls_no_peer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -65,6 +65,14 @@ def request_id_age_s(request_id: bytes) -> float:
     return time.time() - request_id_seconds(request_id)
 
 
+def explain_reuse(request_id: bytes) -> str:
+    """Return why an update is refused whose id belongs to another update."""
+    return (
+        f"request id {request_id.hex()} is already used for other data. Retry with the same bytes, and give each new "
+        "update its own id"
+    )
+
+
 def request_id_to_base64(request_id: bytes) -> str:
     """Return ``request_id`` as 16 characters of base64, as in the state file."""
     return base64.b64encode(request_id).decode("ascii")

@@ -38,12 +38,14 @@ def test_no_reply_without_quorum(cluster: VirtualCluster, leader: Peer) -> None:
     assert replies(cluster, request_id) == []
 
 
-def test_retry_returns_same_index_regardless_of_data(cluster: VirtualCluster) -> None:
+def test_retry_returns_same_index_only_for_the_same_data(cluster: VirtualCluster) -> None:
     request_id = cluster.update(cluster.leader().id, b"data")
+    for data in (b"date", b"data"):
+        cluster.run(0.1)
+        cluster.update(cluster.leader().id, data, request_id)
     cluster.run(0.1)
-    cluster.update(cluster.leader().id, b"other data", request_id)
-    cluster.run(0.1)
-    assert replies(cluster, request_id) == [(True, 2), (True, 2)]
+    # Like zmq-raft, `replies` reads the refusal as a permanent rejection.
+    assert replies(cluster, request_id) == [(True, 2), REJECTED, (True, 2)]
     assert cluster.leader().log.last_index == 2
 
 
@@ -133,6 +135,18 @@ def test_rejects_batch_with_non_consecutive_indexes(cluster: VirtualCluster) -> 
     cluster.run(0.1)
     assert replies(cluster, message_id) == replies(cluster, twice) == [REJECTED]
     assert cluster.leader().data == [b"two", b"one", b"three", b"four"]
+
+
+@pytest.mark.parametrize("delay", [0, 0.1], ids=["same iteration", "in the log"])
+def test_rejects_batch_with_known_ids_and_other_data(cluster: VirtualCluster, delay: float) -> None:
+    first, (second_id, _) = updates = new_updates(cluster, b"one", b"two")
+    original = request_updates(cluster, *updates)
+    if delay:
+        cluster.run(delay)
+    changed = request_updates(cluster, first, (second_id, b"ten"))
+    cluster.run(0.1)
+    assert (replies(cluster, original), replies(cluster, changed)) == ([(True, 3)], [REJECTED])
+    assert cluster.leader().data == [b"one", b"two"]
 
 
 def test_rejects_batch_with_expired_id(cluster: VirtualCluster) -> None:

@@ -64,7 +64,7 @@ class Database(example.Database):
         reach("apply: after the commit")
         return results
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         for number, chunk in enumerate(super().snapshot()):
             if number == 2:
                 reach("snapshot: streaming")

@@ -116,9 +116,9 @@ class Words(_Counts, StateMachineBase):
     def on_role_change(self, role: str, term: int) -> None:
         self._record_role(role)
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         with contextlib.closing(self.chunks()) as chunks:
-            yield from (chunk for chunk in chunks if chunk is not None)
+            yield from (chunk for position, chunk in enumerate(chunks) if chunk is not None or position == 0)
 
     def restore(self, snapshot: SnapshotBase) -> None:
         self._load(snapshot)

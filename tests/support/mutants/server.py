@@ -126,7 +126,7 @@ SERVER = (
     Mutant(
         "a leader skips a refused update of a producer",
         "producer gap",
-        changed(ClientRequests, "_add_batch", "elif ticket is not None:", "elif False:"),
+        changed(ClientRequests, "_add_batch", "if not has_entry and ticket is not None:", "if False:"),
         (f"{_CALLS}::test_producer_commits_nothing_after_a_refused_update", {"in_flight": 16}),
     ),
     Mutant(
@@ -172,7 +172,7 @@ SERVER = (
     RareMutant(
         "a batch is acknowledged although its indexes are not consecutive",
         "42",
-        changed(ClientRequests, "_request_updates", "indexes != consecutive", "False"),
+        changed(ClientRequests, "_find_consecutive", "[*map(self._find_request, request_ids)] == consecutive", "True"),
         f"{_UPDATES}::test_rejects_batch_with_non_consecutive_indexes",
     ),
     RareMutant(

@@ -37,9 +37,9 @@ class Basket(StateMachineBase):
     def query(self, data: bytes) -> bytes:
         return " ".join(self.items).encode()
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         items = [*self.items]
-        yield b""
+        yield
         yield json.dumps(items).encode()
 
     def restore(self, snapshot: SnapshotBase) -> None:
@@ -73,7 +73,7 @@ class AsyncBasket(zmqraft.asyncio.StateMachineBase):
     async def query(self, data: bytes) -> bytes:
         return self.basket.query(data)
 
-    async def snapshot(self) -> AsyncIterator[bytes]:
+    async def snapshot(self) -> AsyncIterator[bytes | None]:
         for chunk in self.basket.snapshot():
             yield chunk
 
@@ -92,6 +92,10 @@ def test_returns_the_results(factory: Any) -> None:
     results = check_state_machine(factory, iter(UPDATES), queries=[b""])
     assert repr(results.pop(2)) == "CommandError('no item')"
     assert results == [b"1", b"1", b"2", b"1", b"3", b"tea milk tea jam tea"]
+
+
+def test_accepts_a_generator_over_the_live_state() -> None:
+    assert check_state_machine(lambda: Streaming(), [b"tea", b"milk"], queries=[b""])[-1] == b"tea milk"
 
 
 def test_starts_and_closes_an_asyncio_machine() -> None:
@@ -157,6 +161,12 @@ class PerBatch(Basket):
 
 
 class Aliased(Basket):
+    def snapshot(self) -> Iterator[bytes | None]:
+        yield
+        yield json.dumps(self.items).encode()
+
+
+class Streaming(Basket):
     def snapshot(self) -> Iterator[bytes]:
         yield b""
         yield json.dumps(self.items).encode()
@@ -168,7 +178,7 @@ class AsyncAliased(AsyncBasket):
 
 
 class Draining(Basket):
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self) -> Iterator[bytes | None]:
         yield from super().snapshot()
         self.items.clear()
 
@@ -221,7 +231,7 @@ DEFECTS = {
     Random: r"in a replay: updates\[0\] \(b'tea'\) gave .* random numbers",
     CurrentTerm: r"in a replay: updates\[0\] \(b'tea'\) gave b'2' instead of b'1'",
     PerBatch: r"in batches of 7 entries: updates\[3\] \(b'tea'\) gave b'2' instead of b'1'",
-    Aliased: r"with a snapshot that follows updates\[0\], but is read later: updates\[1\] .* first yield",
+    Aliased: r"with a snapshot that follows updates\[0\], but is read later: updates\[1\] .* bare yield",
     AsyncAliased: r"with a snapshot that follows updates\[0\], but is read later",
     Draining: r"after taking a snapshot that follows updates\[0\]: updates\[3\]",
     Lossy: r"after restoring a snapshot that follows updates\[1\]: queries\[0\] .* all of the state",

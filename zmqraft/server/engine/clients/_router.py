@@ -191,6 +191,7 @@ class RequestReader:
         self._waiting = waiting
         self._builder = BatchBuilder()
         self._ids: dict[bytes, int] = {}
+        self._payloads: dict[int, bytes] = {}
         # The client id and the number of the last ticket, by connection. A client that invents ids uses only one item.
         self._tickets: dict[bytes, tuple[int, int]] = {}
         self._term = 0
@@ -257,6 +258,12 @@ class RequestReader:
         """Return the index of an update in the current batch, or None."""
         return self._ids.get(request_id)
 
+    def payload(self, index: int) -> bytes:
+        """Return the data of an update in the current batch. Raises IndexError."""
+        if index not in self._payloads:
+            raise IndexError(f"entry {index} is not in the current batch")
+        return self._payloads[index]
+
     def offer(self, frames: Sequence[bytes]) -> bool:
         """Add the updates of a message to the batch, if they are certainly new and within the limits.
 
@@ -279,6 +286,7 @@ class RequestReader:
         index = self._first_index + len(self._builder)
         self._builder.append_entry(request_id, EntryType.STATE, self._term, data)
         self._ids[request_id] = index
+        self._payloads[index] = data
         self._waiting.add(index, identity, request_id, len(data))
 
     def take(self) -> EntryBatch | None:
@@ -288,6 +296,7 @@ class RequestReader:
         batch = self._builder.finish(self._first_index)
         self._first_index = batch.last_index + 1
         self._ids.clear()
+        self._payloads.clear()
         return batch
 
     def drain(
