@@ -94,8 +94,14 @@ def test_updates_are_deduplicated(served: Served) -> None:
     updates = [(new_request_id(), b"update %d" % number) for number in range(200)]
     indexes = commit_with_ids(served.client, updates, 32)
     assert len(set(indexes)) == len(updates)
-    # A repeated id gives the same index, whatever the data is.
-    assert [served.client.request_update(request_id, b"again") for request_id, _ in updates[::20]] == indexes[::20]
+    assert [served.client.request_update(*update) for update in updates[::20]] == indexes[::20]
+    reused_id, _ = updates[0]
+    if served.cluster.kinds["1"] == PYTHON:
+        # A Node.js client reads every permanent refusal as an expired id.
+        with pytest.raises((NotSupportedError, RequestExpiredError)):
+            served.client.request_update(reused_id, b"other")
+    else:
+        assert served.client.request_update(reused_id, b"other") == indexes[0]
     entries = {entry.index: entry for entry in read_from(served, min(indexes) - 1)}
     assert [(entries[index].request_id, entries[index].data) for index in indexes] == updates
 

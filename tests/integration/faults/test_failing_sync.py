@@ -50,6 +50,7 @@ def seconds_to_exit(output: Path) -> float:
 @pytest.mark.timeout(600)
 def test_failed_sync_stops_peer_without_data_loss(tmp_path: Path) -> None:
     acknowledged: dict[bytes, int] = {}
+    sent: dict[bytes, bytes] = {}
     delays: list[float] = []
     with ProcessCluster(tmp_path, 1, indexFileCapacity=64) as cluster:
         for call, size in [*((call, 100) for call in CALLS), (12, LARGE)]:
@@ -61,6 +62,7 @@ def test_failed_sync_stops_peer_without_data_loss(tmp_path: Path) -> None:
             assert peer.finish() == 1
             writer.stop()
             acknowledged |= writer.acknowledged
+            sent |= writer.sent
             assert peer.has_logged("Input/output error"), peer
             delays.append(seconds_to_exit(output))
             with socket.socket() as probe:
@@ -69,7 +71,7 @@ def test_failed_sync_stops_peer_without_data_loss(tmp_path: Path) -> None:
         cluster.start()
         client = cluster.client()
         for request_id, index in list(acknowledged.items())[::10]:
-            assert client.request_update(request_id, b"again") == index
+            assert client.request_update(request_id, sent[request_id]) == index
         cluster.stop()
         check_entries(cluster.entries("1"), acknowledged)
     assert len(acknowledged) > max(CALLS)

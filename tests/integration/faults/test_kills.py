@@ -57,9 +57,10 @@ def test_kills_at_random_times(tmp_path: Path, seed: int) -> None:
         for writer in writers:
             writer.stop()
         acknowledged = {request_id: index for writer in writers for request_id, index in writer.acknowledged.items()}
+        sent = {request_id: data for writer in writers for request_id, data in writer.sent.items()}
         client = cluster.client()
         for request_id, index in random.sample(list(acknowledged.items()), 20):
-            assert client.request_update(request_id, b"again") == index
+            assert client.request_update(request_id, sent[request_id]) == index
         cluster.check_logs(max(acknowledged.values()), acknowledged)
     print(
         f"{ROUNDS} rounds, {kills} kills, {len(acknowledged)} acknowledged updates, seed {seed}, "

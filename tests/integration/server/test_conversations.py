@@ -2,7 +2,7 @@
 
 The tests compare the frames of the responses and their meaning. Ids, terms and ports vary, and indexes are one higher
 than in the recording, because a zmqraft leader starts its term with a CHECKPOINT. It may also omit the early
-"accepted".
+"accepted", and it refuses a known request id with other data.
 """
 
 from __future__ import annotations
@@ -167,6 +167,9 @@ def check_update(conversation: Conversation, case: dict[str, Any]) -> None:
     replies = conversation.exchange(case)
     assert [reply[0] for reply in replies] == [frames[0]] * len(expected)
     decode = Protocols.REQUEST_UPDATE.decode_response
+    if case["case"] == "RequestUpdate, the same id with other data":
+        assert [decode(reply[1:]) for reply in replies] == [(False, ABSENT, None)]
+        return
     for reply, other in zip(replies, expected, strict=True):
         ok, value, reason = decode(reply[1:])
         assert (ok, type(value), reason) == next((a, type(b), c) for a, b, c in [decode(other[1:])])

@@ -461,7 +461,7 @@ def test_restart_resumes_after_last_applied(settings: Settings) -> None:
 
     second, third = Recorder(), Persistent()
     with build_peer(settings, state_machine=lambda _: second) as peer, client_of(peer) as client:
-        assert client.request_update(request_id, b"again") == 2
+        assert client.request_update(request_id, b"data") == 2
         assert client.request_update(None, b"more") == 4
     assert second.data == [b"data", b"more"]
     with build_peer(settings, state_machine=lambda _: third) as peer, client_of(peer) as client:

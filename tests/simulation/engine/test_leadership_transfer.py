@@ -69,10 +69,11 @@ def test_pending_updates_commit_or_redirect() -> None:
         result = cluster.result(request_id)
         assert result is not None
         assert result[0] or result == (False, target.id)
-    for request_id in [*before, *during]:
+    sent = [b"%s %d" % (time, number) for time in (b"before", b"during") for number in range(10)]
+    for request_id, data in zip([*before, *during], sent, strict=True):
         if cluster.committed(request_id) is None:
             cluster.client_replies.pop(request_id)
-            cluster.update(target.id, b"repeated", request_id)
+            cluster.update(target.id, data, request_id)
     cluster.run_until(lambda: all(cluster.committed(request_id) for request_id in [*before, *during]))
     ids = [entry.request_id for entry in target.applied if entry.is_state]
     assert sorted(ids) == sorted([*before, *during])

@@ -234,6 +234,7 @@ class Writer(threading.Thread):
 
     Attributes:
         acknowledged: The index of each acknowledged update, by request id.
+        sent: The data of each update, by request id.
         error: The exception that stopped the thread.
     """
 
@@ -245,6 +246,7 @@ class Writer(threading.Thread):
         self._batch = batch
         self._stopping = threading.Event()
         self.acknowledged: dict[bytes, int] = {}
+        self.sent: dict[bytes, bytes] = {}
         self.error: BaseException | None = None
 
     def run(self) -> None:
@@ -253,6 +255,7 @@ class Writer(threading.Thread):
                 while not self._stopping.is_set():
                     data = (b"%d:%d " % (self._number, len(self.acknowledged))).ljust(self._size, b".")
                     ids = [new_request_id() for _ in range(self._batch)]
+                    self.sent |= dict.fromkeys(ids, data)
                     updates = [client.submit_update(data, request_id=request_id) for request_id in ids]
                     for request_id, update in zip(ids, updates, strict=True):
                         while not self._stopping.is_set():

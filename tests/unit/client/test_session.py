@@ -655,6 +655,11 @@ class TestDuplicates:
         assert [sink.result for sink in sinks] == [9, 9, 9]
         assert driver.session.request_count == 0
 
+    def test_other_data_is_no_duplicate(self, driver: Driver) -> None:
+        first, second = (driver.update(data, request_id=self.ID) for data in (b"tea", b"rum"))
+        driver.committed(driver.read_one(b"="), 9)
+        assert (first.result, type(second.error)) == (9, NotSupportedError)
+
     @pytest.mark.parametrize("shorter", [0, 1, 2])
     def test_duplicates_have_independent_deadlines(self, shorter: int, driver: Driver) -> None:
         sinks = [driver.update(request_id=self.ID, timeout=0.2 if n == shorter else 60) for n in range(3)]
