@@ -658,7 +658,7 @@ class TestDuplicates:
     def test_other_data_is_no_duplicate(self, driver: Driver) -> None:
         first, second = (driver.update(data, request_id=self.ID) for data in (b"tea", b"rum"))
         driver.committed(driver.read_one(b"="), 9)
-        assert (first.result, type(second.error)) == (9, NotSupportedError)
+        assert (first.result, type(second.result)) == (9, NotSupportedError)
 
     @pytest.mark.parametrize("shorter", [0, 1, 2])
     def test_duplicates_have_independent_deadlines(self, shorter: int, driver: Driver) -> None:
