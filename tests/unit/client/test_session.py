@@ -25,6 +25,7 @@ from zmqraft.errors import (
     ConfigurationError,
     LocalProtocolError,
     NotLeaderError,
+    NotSupportedError,
     RequestExpiredError,
     RequestTimeoutError,
     ResultForgottenError,
