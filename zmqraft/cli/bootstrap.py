@@ -19,7 +19,7 @@ def bootstrap(address: ClusterAddress) -> None:
 
     A cluster normally starts automatically once every configured peer has reported an empty data directory. Use this
     only if you are sure that the missing peers have no data either. A quorum must be running; the other peers join when
-    they start.
+    they start. A peer that lists only itself needs this if it waits because an unknown peer or key has called it.
 
     Fails if any reachable peer has data. Takes effect once, and changes no settings.
     """

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from support.clusters.local_cluster import wait_for
 from support.clusters.process_cluster import ProcessCluster
 from support.command import run_command
+from zmqraft.config.loading import load_settings
 from zmqraft.protocol import new_request_id
+from zmqraft.server.builder import build_peer
 
 
 def advice(cluster: ProcessCluster, problem: str) -> str:
@@ -60,3 +63,16 @@ def test_doctor_explains_removed_peer_with_rejected_key(tmp_path: Path) -> None:
         wait_for(lambda: advice(cluster, "not a member"), "the finding")
         assert "It was removed" in advice(cluster, "not a member")
         assert not advice(cluster, "not admitted")
+
+
+def test_sole_founder_waits_while_a_leader_with_an_unknown_key_calls(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
+        cluster.start()
+        cluster.wait_applied(cluster.client().request_update(None, b"first"))
+        cluster.stop("1")
+        cluster.client().request_update(None, b"second")
+        shutil.rmtree(tmp_path / "data" / "1")
+        settings = load_settings(cluster.config, id="1")
+        with build_peer(replace(settings, peers=settings.peers[:1])) as founder:
+            wait_for(lambda: founder.is_admitted or "an unknown key" in str(founder.status()), "the decision")
+            assert not founder.is_admitted

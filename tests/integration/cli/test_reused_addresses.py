@@ -38,7 +38,8 @@ class LostMember:
         own = [replace(peer, id=peer_id) for peer in self.lost.peers if peer.id == self.lost.id]
         others = [] if is_alone else [peer for peer in self.lost.peers if peer.id != self.lost.id]
         data = DataSettings(self._directory / "new")
-        self.cluster.add(replace(self.lost, id=peer_id, peers=(*own, *others), data=data))
+        # Only a local peer creates a cluster although the leader calls it.
+        self.cluster.add(replace(self.lost, id=peer_id, peers=(*own, *others), data=data, local=is_alone))
 
     def run(self, *arguments: str) -> Any:
         return run_command(*arguments, "-c", self._config)

@@ -8,6 +8,7 @@ import pytest
 
 from support.virtual.virtual_cluster import SECRET, Peer, VirtualCluster, append, settled, url_of
 from zmqraft import constants
+from zmqraft.config.settings import Limits
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server import PeerAddress
 from zmqraft.storage import MemoryLog
@@ -486,6 +487,47 @@ class TestSpares:
         cluster.crash("1", "2")
         restart(wiped := cluster.peers["3"], wiped=True)
         cluster.run_until(lambda: wiped.role == "follower" and wiped.data == [b"first"])
+
+
+class TestSoleFounder:
+    @staticmethod
+    def found() -> tuple[VirtualCluster, Peer]:
+        cluster = empty_cluster(1)
+        cluster.limits = Limits()
+        cluster.start()
+        return cluster, cluster.peers["1"]
+
+    def grow(self, members: str) -> tuple[VirtualCluster, Peer]:
+        """Return a cluster whose founder still lists only itself, and is down."""
+        cluster, founder = self.found()
+        cluster.commit(b"first")
+        for peer_id in members[1:]:
+            cluster.add(peer_id, members).start()
+        cluster.change(members)
+        cluster.run(1.0)
+        cluster.crash("1")
+        cluster.run(3.0)
+        return cluster, founder
+
+    def test_listens_only_briefly(self) -> None:
+        cluster, _ = self.found()
+        cluster.run_until(lambda: cluster.leaders, 0.3)
+
+    def test_rejoins_the_grown_cluster(self) -> None:
+        cluster, founder = self.grow("123")
+        restart(founder, wiped=True)
+        cluster.run_until(lambda: founder.role == "follower" and founder.data == [b"first"])
+
+    def test_waits_after_the_call_of_a_candidate(self) -> None:
+        cluster, founder = self.grow("12")
+        restart(founder, wiped=True)
+        cluster.run(1.0)
+        cluster.crash("2")
+        cluster.run(10.0)
+        assert "an existing cluster has called it" in founder.running.status(cluster.now)["admission"]["message"]
+        assert call(founder, Protocols.BOOTSTRAP)[0]
+        cluster.commit(b"anew")
+        assert founder.data == [b"anew"]
 
 
 class TestGrowth:
