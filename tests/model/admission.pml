@@ -12,7 +12,16 @@
  *   OLD, NEW                       the members before and after a membership change; equal if there is none
  *   VICTIMS, RIVALS                the peers that may lose their disk, and those that may campaign
  *   MARGIN                         1 for the real rule, and 0 for a mutant that needs no new entry
+ *   RETURNS                        how often the first victim swaps its disk for the one that it had before
+ *   WITNESSES                      1 for the real rule, and 0 for a mutant that is admitted before the others know
  */
+
+#ifndef RETURNS
+#define RETURNS 0
+#endif
+#ifndef WITNESSES
+#define WITNESSES 1
+#endif
 
 #define BIT(peer)           (1 << (peer))
 #define HAS(set, peer)      (((set) >> (peer)) & 1)
@@ -41,8 +50,14 @@ typedef Peer {
   byte acks[ENTRIES + 1];    /* For a leader: who has acknowledged each uncommitted entry of its term. */
   byte commit_index;         /* For a leader. */
   byte report_term;          /* Before admission: a leader's first report. */
-  byte report_index
+  byte report_index;
+  byte witnesses;            /* Before admission: who has stored its readmission point. */
+  byte points[PEERS]         /* The readmission point of each peer, as a RECENCY. */
 };
+Peer shelf;                  /* The disk that is not mounted. */
+byte shelf_owner = PEERS;
+byte returns;
+hidden Peer swapped;
 Peer peers[PEERS];
 byte wipes;
 
@@ -156,23 +171,67 @@ inline commit() {
 
 /* --- disk loss and admission -------------------------------------------------------------------------------------- */
 
+inline copy_disk(to, from) {
+  to.is_admitted = from.is_admitted;
+  to.term = from.term;
+  to.has_voted = from.has_voted;
+  to.last_index = from.last_index;
+  for (k : 1 .. ENTRIES) { to.terms[k] = from.terms[k]; to.phases[k] = from.phases[k] }
+  for (k : 0 .. PEERS - 1) { to.points[k] = from.points[k] }
+  skip
+}
+
+inline forget_reports() {
+  me.report_term = 0;
+  me.report_index = 0;
+  me.witnesses = 0
+}
+
+inline swap_disks() {
+  returns++;
+  follow(me.term);
+  forget_reports();
+  copy_disk(swapped, me);
+  copy_disk(me, shelf);
+  copy_disk(shelf, swapped)
+}
+
 /* The votes and acknowledgments that other peers have recorded remain. */
 inline wipe() {
+  if
+  :: RETURNS > 0 && wipes == 0 -> shelf_owner = ME; copy_disk(shelf, me)
+  :: else
+  fi;
+  for (k : 0 .. PEERS - 1) { me.points[k] = 0 }
   wipes++;
   follow(0);
   copy_log(0);
   me.is_admitted = false;
-  me.report_term = 0;
-  me.report_index = 0
+  forget_reports()
 }
 
 inline poll() {
   me.report_term = other.term;
-  me.report_index = other.last_index
+  me.report_index = other.last_index;
+  me.witnesses = 0
 }
 
 /* The rule: the leader has committed an entry beyond its first report, and this peer copies the log up to there. */
 #define MAY_BE_ADMITTED (other.term == me.report_term && other.commit_index >= me.report_index + MARGIN)
+
+/* Against the return of its older disk, a member first has a quorum of the others store the position of that entry. */
+#define POINT            (me.report_term * (ENTRIES + 1) + me.report_index + MARGIN)
+#define HAS_NEW_ENTRY    (committed_term[me.report_index + MARGIN] == me.report_term)
+#define MAY_ANNOUNCE     (RETURNS > 0 && me.report_term > 0 && me.report_index < ENTRIES && HAS_NEW_ENTRY)
+#define HAS_WITNESSES    (RETURNS == 0 || !WITNESSES || QUORUM(me.witnesses, PHASE(other)))
+#define IS_OUTDATED      (RECENCY(me) < other.points[ME])
+#define RAISE(point, to) point = (point < to -> to : point)
+
+inline announce() {
+  RAISE(other.points[ME], POINT);
+  for (k : 0 .. PEERS - 1) { RAISE(me.points[k], other.points[k]) }
+  me.witnesses = me.witnesses | BIT(OTHER)
+}
 
 inline admit() {
   position = me.report_index + MARGIN;
@@ -180,8 +239,7 @@ inline admit() {
   me.term = me.report_term;
   me.has_voted = true;
   me.is_admitted = true;
-  me.report_term = 0;
-  me.report_index = 0
+  forget_reports()
 }
 
 /* --- the steps ---------------------------------------------------------------------------------------------------- */
@@ -209,11 +267,13 @@ end:
   :: d_step { ME == OTHER && MAY_PROPOSE && MAY_CHANGE -> propose(PHASE(me) + 1) }
   :: d_step { ME == OTHER && me.role == LEADER -> commit() }
   :: d_step { ME == OTHER && has_started && HAS(VICTIMS, ME) && wipes < WIPES -> wipe() }
+  :: d_step { ME == OTHER && ME == shelf_owner && returns < RETURNS -> swap_disks() }
 
   /* With another peer. */
-  :: d_step { ME != OTHER && me.is_admitted && other.role == CANDIDATE && MAY_VOTE -> vote() }
-  :: d_step { ME != OTHER && me.is_admitted && other.role == LEADER && MAY_APPEND -> append() }
+  :: d_step { ME != OTHER && me.is_admitted && other.role == CANDIDATE && MAY_VOTE && !IS_OUTDATED -> vote() }
+  :: d_step { ME != OTHER && me.is_admitted && other.role == LEADER && MAY_APPEND && !IS_OUTDATED -> append() }
   :: d_step { !me.is_admitted && other.role == LEADER && other.term != me.report_term -> poll() }
-  :: d_step { !me.is_admitted && other.role == LEADER && MAY_BE_ADMITTED -> admit() }
+  :: d_step { !me.is_admitted && other.is_admitted && MAY_ANNOUNCE -> announce() }
+  :: d_step { !me.is_admitted && other.role == LEADER && MAY_BE_ADMITTED && HAS_WITNESSES -> admit() }
   od
 }

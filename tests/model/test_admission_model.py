@@ -18,6 +18,7 @@ BOUNDS = {
     "a removed peer campaigns": "PEERS=4 TERMS=2 ENTRIES=4 WIPES=1 OLD=15 NEW=7 VICTIMS=2 RIVALS=8",
     "a new peer is added": "PEERS=3 TERMS=2 ENTRIES=4 WIPES=1 OLD=3 NEW=7 VICTIMS=7 RIVALS=7",
     "two of five disks are lost": "PEERS=5 TERMS=2 ENTRIES=2 WIPES=2 OLD=31 NEW=31 VICTIMS=6 RIVALS=3",
+    "an older disk returns": "PEERS=3 TERMS=3 ENTRIES=3 WIPES=1 OLD=7 NEW=7 VICTIMS=7 RIVALS=7 RETURNS=2",
 }
 
 
@@ -41,3 +42,7 @@ def test_admission_is_safe(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize("name", ["three members", "a removed peer campaigns"])
 def test_admission_without_a_new_entry_is_unsafe(tmp_path: Path, name: str) -> None:
     assert "assertion violated" in search(tmp_path, f"{BOUNDS[name]} MARGIN=0")
+
+
+def test_admission_without_witnesses_is_unsafe(tmp_path: Path) -> None:
+    assert "assertion violated" in search(tmp_path, f"{BOUNDS['an older disk returns']} MARGIN=1 WITNESSES=0")

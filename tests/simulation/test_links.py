@@ -126,7 +126,7 @@ def read_log(cluster: BlobCluster, leader: SimulatedPeer) -> int:
 @pytest.mark.parametrize(
     ("reader", "source", "round_trips_max"),
     [
-        ("member", "snapshot", 16),
+        ("member", "snapshot", 17),  # One is for announcing the readmission.
         ("member", "entries", 10),
         ("subscriber", "snapshot", 12),
         ("subscriber", "entries", 11),

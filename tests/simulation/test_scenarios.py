@@ -62,6 +62,43 @@ def test_acknowledged_updates_survive_cluster_power_cut(size: int, background: b
             assert log[index - 1].request_id == request_id
 
 
+@pytest.mark.quick("1")
+@pytest.mark.parametrize("seed", range(1, 41))
+def test_acknowledged_updates_survive_the_return_of_an_older_disk(seed: int) -> None:
+    """A member is readmitted without its volume, helps to commit, and then meets the member that has missed that."""
+    random = Random(seed)
+    scenario = Scenario(seed=seed)
+    cluster = scenario.cluster
+    scenario.update(3)
+    cluster.run_until(lambda: all(map(cluster.invariants.is_admitted, cluster.ids)))
+    holder, absent, returning = random.sample(cluster.ids, 3)
+    cluster.network.loss = random.choice((0.0, 0.1))
+    mount = cluster.unmount(returning)
+    cluster.start(returning)
+    cluster.run_until(lambda: cluster.invariants.is_admitted(returning))
+    cluster.run(random.choice((0.0, 0.1, 1.0)))
+    cluster.power_cut(absent)
+    scenario.update(3)
+    for peer_id in (holder, returning):
+        cluster.power_cut(peer_id)
+    mount()
+    failures: list[str] = []
+    cluster.crash_handler = lambda peer, failure: failures.append(f"{peer.id}: {failure}")
+    cluster.start(absent, returning)
+    cluster.run(5.0)
+    assert cluster.leader() is None
+    (failure,) = failures
+    assert failure.startswith(f"{returning}: the data of {returning} is outdated")
+    cluster.start(holder)
+    scenario.update()
+    cluster.wipe(returning)
+    cluster.start(returning)
+    cluster.run_until(scenario.all_applied)
+    for request_id, _, index in scenario.client.acknowledged:
+        for log in cluster.invariants.logs.values():
+            assert log[index - 1].request_id == request_id
+
+
 def test_unsynced_data_directory_survives_power_cut() -> None:
     """The directory was created by an operator, or by a first start that crashed before syncing it."""
     disk = SimulatedDisk()

@@ -10,7 +10,7 @@ import functools
 import itertools
 import operator
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -221,6 +221,21 @@ class Invariants(Agreement):
         votes = {term: vote for term, vote in old.votes.items() if vote != peer_id or self.leaders.get(term) == peer_id}
         self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=votes, lost_log=lost_log, newest_at_wipe=newest)
         self._seen.pop(peer_id, None)
+
+    def save_model(self, peer_id: str) -> Callable[[], None]:
+        """Return a function that records that a stopped peer has got its present disk back."""
+        saved = self._models[peer_id]
+
+        def restore() -> None:
+            newer = self._models[peer_id]
+            self.on_wipe(peer_id)
+            wiped = self._models[peer_id]
+            saved.votes |= wiped.votes
+            saved.lost_log = newer.log[: newer.held]
+            self._models[peer_id] = saved
+            self.logs[peer_id] = saved.log
+
+        return restore
 
     def on_recover(self, peer_id: str) -> int:
         """Forget the committed entries that the only survivor lacks, and return the number of those that remain."""

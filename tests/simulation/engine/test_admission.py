@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -487,6 +488,81 @@ class TestSpares:
         cluster.crash("1", "2")
         restart(wiped := cluster.peers["3"], wiped=True)
         cluster.run_until(lambda: wiped.role == "follower" and wiped.data == [b"first"])
+
+
+class TestOlderData:
+    @staticmethod
+    def readmit(peer: Peer) -> Callable[[], None]:
+        """Readmit a peer with an empty disk, and return a function that restarts it with its old one."""
+        peer.cluster.crash(peer.id)
+        log, persistence = peer.log, peer.persistence
+        restart(peer, wiped=True)
+        peer.cluster.run_until(lambda: peer.role == "follower")
+
+        def mount() -> None:
+            peer.cluster.crash(peer.id)
+            peer.log, peer.persistence = log, persistence
+            peer.start()
+
+        return mount
+
+    def test_leader_stops_older_data(self) -> None:
+        cluster, (_, returning, _) = running()
+        self.readmit(returning)()
+        cluster.run(1.0)
+        assert f"the data of {returning.id} is outdated" in str(returning.failure)
+
+    def test_older_data_does_not_catch_up_if_a_reminder_is_lost(self) -> None:
+        cluster, (leader, returning, _) = running()
+        mount = self.readmit(returning)
+        deliver = cluster.deliver
+        cluster.deliver = lambda *args: None if args[2][1] == constants.CAPABILITIES else deliver(*args)
+        mount()
+        last_index = returning.log.last_index
+        cluster.run(0.3)
+        assert returning.log.last_index == last_index < leader.log.last_index
+
+    def test_replaced_witness_learns_the_point(self) -> None:
+        cluster, (leader, returning, witness) = running()
+        mount = self.readmit(returning)
+        self.readmit(witness)
+        cluster.crash(leader.id)
+        mount()
+        cluster.run(5.0)
+        assert f"'{witness.id}' has seen it rejoin" in str(returning.failure)
+
+    def test_older_data_may_return_before_the_readmission(self) -> None:
+        cluster, (leader, returning, other) = running(election_timeout_min=5.0, election_timeout_max=6.0)
+        cluster.crash(returning.id, other.id)
+        log, persistence = returning.log, returning.persistence
+        restart(returning, wiped=True)
+        cluster.run_until(lambda: returning.data)
+        cluster.crash(returning.id)
+        returning.log, returning.persistence = log, persistence
+        returning.start()
+        cluster.commit(b"second")
+        assert leader.data == [b"first", b"second"]
+
+    def test_waits_for_witnesses(self) -> None:
+        cluster, (_, wiped, other) = running()
+        cluster.cut = {(wiped.id, other.id)}
+        restart(wiped, wiped=True)
+        cluster.run(3.0)
+        assert admission_state(wiped) == ("joining", [other.id])
+        cluster.heal()
+        cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_readmitted_member_may_go_back_to_zmq_raft(self) -> None:
+        """It responds to no Capabilities, has fallen behind, and is needed for the quorum."""
+        cluster, (leader, member, other) = running()
+        self.readmit(member)
+        cluster.crash(member.id)
+        cluster.commit(b"second")
+        cluster.crash(other.id)
+        restart(leader)
+        cluster.zmq_raft_ids = {member.id}
+        member.start()
+        cluster.commit(b"third")
 
 
 class TestSoleFounder:

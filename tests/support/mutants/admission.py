@@ -10,11 +10,14 @@ from zmqraft.server.engine.peers import admission
 from zmqraft.server.engine.peers.addresses import AddressBook
 from zmqraft.server.engine.peers.admission import Admission
 from zmqraft.server.engine.peers.identities import Identities
+from zmqraft.server.engine.peers.outbound import OutboundRpcs
+from zmqraft.server.engine.peers.readmissions import Readmissions
 
 _GROWTH = "simulation/engine/test_admission.py::TestGrowth"
 _BOOTSTRAP = "simulation/engine/test_admission.py::TestBootstrap"
 _JOINING = "simulation/engine/test_admission.py::TestJoining"
 _SPARES = "simulation/engine/test_admission.py::TestSpares"
+_OLDER_DATA = "simulation/engine/test_admission.py::TestOlderData"
 
 ADMISSION = (
     Mutant(
@@ -90,6 +93,25 @@ ADMISSION = (
         "52",
         lambda: without(Admission, "_awaited_spares", []),
         (f"{_SPARES}::test_wiped_founders_wait_for_slower_spares", {"listed": "1"}),
+    ),
+    UnsimulatedMutant(
+        "admission: older data is not checked against its readmission point",
+        "28",
+        lambda: without(Readmissions, "check_own"),
+        f"{_OLDER_DATA}::test_replaced_witness_learns_the_point",
+        ("simulation/test_scenarios.py::test_acknowledged_updates_survive_the_return_of_an_older_disk", {"seed": 1}),
+    ),
+    UnsimulatedMutant(
+        "admission: a member is readmitted without witnesses",
+        "28",
+        lambda: without(Admission, "_missing_witnesses", []),
+        f"{_OLDER_DATA}::test_waits_for_witnesses",
+    ),
+    UnsimulatedMutant(
+        "admission: a leader lets unchecked data catch up",
+        "28",
+        lambda: without(OutboundRpcs, "_is_unchecked", False),
+        f"{_OLDER_DATA}::test_older_data_does_not_catch_up_if_a_reminder_is_lost",
     ),
     Mutant(
         "admission: the vote is not spent",

@@ -22,6 +22,7 @@ from zmqraft.protocol import EntryBatch, Protocols, decode_json, decode_uint, en
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.engine.peers.fragments import IncomingFragments
 from zmqraft.server.engine.peers.identities import Identities, cluster_of, is_peer_connection
+from zmqraft.server.engine.peers.readmissions import Readmissions, point_of
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 
 _TYPES = (
@@ -81,6 +82,7 @@ class InboundRpcs:
     Args:
         raft: The Raft core.
         identities: Records the run ids and cluster ids of senders.
+        readmissions: Checks this peer's log against the readmission points in requests.
         incoming: Assembles snapshot chunks. Shared with `CatchUp`.
         install: Durably replaces the log with a complete snapshot, and notifies the core.
         limits: Provides the append size that this peer advertises.
@@ -91,6 +93,7 @@ class InboundRpcs:
         self,
         raft: Raft,
         identities: Identities,
+        readmissions: Readmissions,
         incoming: IncomingSnapshot,
         install: Callable[[SnapshotBase], None],
         limits: Limits,
@@ -98,6 +101,7 @@ class InboundRpcs:
     ) -> None:
         self._raft = raft
         self._identities = identities
+        self._readmissions = readmissions
         self._snapshot = incoming
         self._install = install
         # The (key, reply) of the last request that changed the log, from which a retransmission is answered. The key is
@@ -121,6 +125,7 @@ class InboundRpcs:
 
         Raises:
             RemoteProtocolError: The message is invalid. No state has changed, except possibly the term.
+            ConfigurationError: This peer's data is outdated; see `Readmissions`.
         """
         if frames[0] == constants.FRAGMENT:
             _, _, leader_id, term, request_id, offset, size, data = Protocols.FRAGMENT.decode_request(frames)
@@ -150,7 +155,7 @@ class InboundRpcs:
         wall_seconds: float,
     ) -> list[bytes] | None:
         if frames[0] == constants.CAPABILITIES:
-            return self._capabilities(frames)
+            return self._capabilities(identity, frames)
         if frames[0] == constants.PING:
             _, _, leader_id, term, token = Protocols.PING.decode_request(frames)
             is_accepted = self._heartbeat(identity, leader_id, term, now)
@@ -237,10 +242,11 @@ class InboundRpcs:
         return message_type in _TYPES
 
     def _request_vote(self, identity: bytes, frames: Sequence[bytes], now: float) -> list[bytes] | None:
-        _, _, candidate_id, term, last_index, last_term, *extension = Protocols.PRE_VOTE.decode_request(frames)
-        is_pre_vote, run_id, reason = extension
+        _, _, candidate_id, term, last_index, last_term, *extension = Protocols.VOTE_WITH_POINT.decode_request(frames)
+        is_pre_vote, run_id, reason, point_term, point_index = extension
         self._identities.observe(candidate_id, run_id, is_response=False)
         self._check_sender(identity, candidate_id)
+        self._readmissions.check_own(identity, candidate_id, point_of(point_term, point_index))
         self._check_term(candidate_id, term, now, from_leader=False)
         request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _sanitize(reason or ""))
         reply = self._raft.step_request_vote(request, now)
@@ -312,13 +318,14 @@ class InboundRpcs:
         self._check_leader(identity, leader_id, term, now)
         return self._raft.step_heartbeat(leader_id, term, now)
 
-    def _capabilities(self, frames: Sequence[bytes]) -> list[bytes]:
+    def _capabilities(self, identity: bytes, frames: Sequence[bytes]) -> list[bytes]:
         """Return the response to a Capabilities request, which identifies this peer as zmqraft."""
-        _, _, peer_id, run_id, url = Protocols.CAPABILITIES.decode_request(frames)
+        _, _, peer_id, run_id, url, point_term, point_index = Protocols.CAPABILITIES_WITH_POINT.decode_request(frames)
         encode = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
             return encode(self._limits.append_size_max)
         if peer_id != self._raft.id:
+            self._readmissions.check_own(identity, peer_id, point_of(point_term, point_index))
             # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
             if url is not None and not self._raft.is_admitted:
                 self._identities.observe_leader(peer_id, url)

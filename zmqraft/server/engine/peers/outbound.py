@@ -32,6 +32,7 @@ from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
 from zmqraft.protocol.packing import pack_view
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.identities import Identities, Rejection
+from zmqraft.server.engine.peers.readmissions import Readmissions
 from zmqraft.server.engine.peers.remote_peer import RemotePeer, WireMessage
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 
@@ -89,6 +90,7 @@ class OutboundRpcs:
         log: LogBase,
         settings: Settings,
         identities: Identities,
+        readmissions: Readmissions,
         drop: Callable[[str, Exception | None], None],
         limits: Limits,
     ) -> None:
@@ -96,6 +98,7 @@ class OutboundRpcs:
         self._log = log
         self._settings = settings
         self._identities = identities
+        self._readmissions = readmissions
         self._drop = drop
         self._limits = limits
         #: The other peers, by id.
@@ -192,6 +195,23 @@ class OutboundRpcs:
             peer.reset_capabilities()
             peer.mark_lost(now)
             peer.overdue_since = math.inf
+            self.restart_unchecked(peer_id)
+
+    def _is_unchecked(self, peer: RemotePeer) -> bool:
+        """Return whether a readmitted follower may have older data, because it has not responded to Capabilities."""
+        has_point = self._raft.is_leader and peer.id in self._readmissions.points
+        return has_point and not peer.is_zmqraft and not peer.ignores_capabilities
+
+    def restart_unchecked(self, peer_id: str) -> None:
+        """Send an unchecked follower only the end of the log, which older data cannot accept."""
+        peer = self.peers.get(peer_id)
+        if peer is not None and peer.progress is not None and self._is_unchecked(peer):
+            self._probe_at_end(peer)
+
+    def _probe_at_end(self, peer: RemotePeer) -> None:
+        peer.snapshot = None
+        peer.abandon_requests()
+        self._raft.probe_at_end(peer.id)
 
     # --- replies ----------------------------------------------------------------------------------------------------
 
@@ -278,6 +298,11 @@ class OutboundRpcs:
             # A member may have gone back to zmq-raft. As a follower, it sends no request that would reveal this.
             self._identities.observe(peer.id, run_id=None, is_response=True)
         peer.close_requests(count, now)
+        if not success and term <= self._raft.current_term and self._is_unchecked(peer):
+            # Older data must neither confirm reads nor catch up, after which it would pass the check.
+            self.restart_unchecked(peer.id)
+            self._raft.step_heartbeat_reply(peer.id, term, now)
+            return
         self._raft.step_append_reply(peer.id, reply, now, count=count)
         if not success or term < self._raft.current_term:
             peer.abandon_requests()
@@ -424,9 +449,7 @@ class OutboundRpcs:
         requests_lost = peer.requests_lost
         if peer.is_unadmitted:
             # The peer has no data, and copies the log by itself (see `CatchUp`). Only probe whether it has finished.
-            peer.snapshot = None
-            peer.abandon_requests()
-            raft.probe_at_end(peer.id)
+            self._probe_at_end(peer)
             return self._message_to(peer, now, unwritten)
         if raft.is_leader and peer.is_zmqraft and not requests_lost:
             peer.deadline = now + self._ping_interval
@@ -498,7 +521,8 @@ class OutboundRpcs:
         values: list[object] = [raft.id, self._identities.run_id]
         if raft.is_leader and raft.id in raft.configuration:
             values.append(raft.configuration.urls[raft.id])
-        request = self._encode(Protocols.CAPABILITIES, *values)
+            values += self._readmissions.points.get(peer.id, ())
+        request = self._encode(Protocols.CAPABILITIES_WITH_POINT, *values)
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *request], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
@@ -517,7 +541,7 @@ class OutboundRpcs:
                 packed = None
             return self._append_to(peer, message, frames, entries, packed, now)
         if isinstance(message, RequestVote):
-            frames = self._encode_vote_request(message)
+            frames = self._encode_vote_request(message, peer.id)
             return LinkAction(peer.id, peer.request(frames, None, self._vote_timeout, now), keep=True)
         if isinstance(message, CommitNotice):
             frames = self._encode(Protocols.COMMIT_NOTICE, message.leader_id, message.term, message.commit_index)
@@ -640,9 +664,9 @@ class OutboundRpcs:
     def _encode(self, protocol: FramesProtocol, *values: object) -> list[bytes]:
         return protocol.encode_request(protocol.message_type, self._settings.secret, *values)
 
-    def _encode_vote_request(self, request: RequestVote) -> list[bytes]:
+    def _encode_vote_request(self, request: RequestVote, voter_id: str) -> list[bytes]:
         return self._encode(
-            Protocols.PRE_VOTE,
+            Protocols.VOTE_WITH_POINT,
             request.candidate_id,
             # A pre-vote has term 0, so that a zmq-raft peer rejects it and only reports its own term.
             0 if request.is_pre_vote else request.term,
@@ -651,4 +675,5 @@ class OutboundRpcs:
             request.is_pre_vote,
             self._identities.run_id,
             request.reason,
+            *self._readmissions.points.get(voter_id, ()),
         )

@@ -20,6 +20,7 @@ from zmqraft.errors import RemoteProtocolError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.engine.peers.addresses import MemberReport
 from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.engine.peers.readmissions import Point
 
 #: The interval between rounds backs off from the minimum to the maximum, in seconds.
 _INTERVAL_MIN = 0.05
@@ -41,6 +42,13 @@ def _is_list_of_strings(value: object) -> bool:
 
 def _is_map_of_flags(value: object) -> bool:
     return isinstance(value, dict) and all(isinstance(flag, bool) for flag in value.values())
+
+
+def _is_point(value: object) -> bool:
+    match value:
+        case [int(term), int(index)]:
+            return 0 <= term <= constants.INTEGER_MAX and 0 <= index <= constants.INTEGER_MAX
+    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +79,8 @@ class AdmissionRecord:
     is_new: bool | None = None
     #: While the peer is new: the keys in its configuration file that the last leader has contradicted, sorted.
     outdated_keys: list[str] | None = None
+    #: The readmission point of each peer that has one, by id; see `Readmissions`.
+    readmitted: dict[str, Point] | None = None
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -107,6 +117,7 @@ class AdmissionRecord:
                 runs_zmqraft = value.get("runs_zmqraft")
                 is_new = value.get("is_new")
                 keys = value.get("outdated_keys")
+                points = value.get("readmitted", {})
                 if (
                     _CLUSTER_ID.fullmatch(cluster_id)
                     and _is_list_of_strings([*founders.values(), *removed])
@@ -115,9 +126,12 @@ class AdmissionRecord:
                     and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft))
                     and isinstance(is_new, bool | None)
                     and (keys is None or _is_list_of_strings(keys))
+                    and isinstance(points, dict)
+                    and all(map(_is_point, points.values()))
                 ):
                     required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
-                    return cls(*required, restore, lost, runs_zmqraft, is_new, keys)
+                    readmitted = {peer_id: Point(*map(int, point)) for peer_id, point in points.items()}
+                    return cls(*required, restore, lost, runs_zmqraft, is_new, keys, readmitted or None)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
@@ -174,6 +188,8 @@ class Poller:
         self.round = 0
         #: The time of the next round.
         self.deadline = math.inf
+        #: The readmission point that the polls announce, if any.
+        self.point: Point | None = None
         self._interval = _INTERVAL_MIN
         self._polled: set[str] = set()
         self._partial: dict[str, _PartialReport] = {}
@@ -201,7 +217,8 @@ class Poller:
         number = (self.round % 256**_ROUND_SIZE).to_bytes(_ROUND_SIZE, "little")
         # The configuration is requested first, so that the last index in the report includes the configuration's entry.
         config_request = [number + _CONFIG_TAG, *self._config_request]
-        log_request = [number + _LOG_INFO_TAG, *Protocols.POLL.encode_request(*self._poll_fields, is_leader)]
+        poll_frames = Protocols.POLL_WITH_POINT.encode_request(*self._poll_fields, is_leader, *(self.point or ()))
+        log_request = [number + _LOG_INFO_TAG, *poll_frames]
         actions = []
         for peer_id in peer_ids:
             actions.append(LinkAction(peer_id, (config_request, None), keep=True))
