@@ -251,7 +251,9 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         try:
-            with contextlib.closing(ZmqRaftClient(self._urls, secret=SECRET)) as client:
+            with contextlib.ExitStack() as stack:
+                client = ZmqRaftClient(self._urls, secret=SECRET)
+                stack.callback(client.close, wait=False)
                 while not self._stopping.is_set():
                     data = (b"%d:%d " % (self._number, len(self.acknowledged))).ljust(self._size, b".")
                     ids = [new_request_id() for _ in range(self._batch)]
