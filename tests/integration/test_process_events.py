@@ -187,9 +187,16 @@ def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyte
 def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.2)
     monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.2)
+    monkeypatch.setattr("zmqraft.client.io.submissions.HANDLER_WAIT_S", 0.2)
+
+    def close() -> None:
+        # The interrupted code may hold the lock of its future, whose confirmation then cannot arrive.
+        with contextlib.suppress(zmqraft.errors.RequestTimeoutError):
+            guest.close()
+
     for number in itertools.count():
         guest = open_guest(name)
-        if not interrupt(guest.call, number, guest.close):
+        if not interrupt(guest.call, number, close):
             break
         with pytest.raises(ClosedError):
             guest.call()

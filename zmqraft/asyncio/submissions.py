@@ -27,6 +27,7 @@ class SubmittedFuture(RequestFuture):
 
     number = UNTRACKED
     is_retrieved = False
+    has_ended = False
 
     def __init__(self, submissions: Submissions, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop=loop)

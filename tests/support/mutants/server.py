@@ -112,7 +112,12 @@ SERVER = (
     RareMutant(
         "the applier recognizes a batch by its first request id alone",
         "figure 3",
-        changed(_LocalUpdate, "collect", "found != unseen[: len(found)]", "found[0] != unseen[0]"),
+        changed(
+            _LocalUpdate,
+            "collect",
+            "found != unseen[: len(found)]:\n        return False\n    if self.expected is not None",
+            "found[0] != unseen[0]:\n        return False\n    if False",
+        ),
         _call_test("test_batch_with_foreign_entries_between_its_updates"),
     ),
     # --- the order of updates ---

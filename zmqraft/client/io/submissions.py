@@ -55,6 +55,8 @@ class Submitted(Protocol):
     number: int
     #: Whether the application has seen the error.
     is_retrieved: bool
+    #: Whether `Submissions.on_done` was called. `done` would take a lock, which blocks the I/O thread during a signal.
+    has_ended: bool
 
     def done(self) -> bool:
         """Return whether the future has an outcome, or is cancelled."""
@@ -68,6 +70,7 @@ class SubmittedFuture(RequestFuture[Any]):
 
     number = UNTRACKED
     is_retrieved = False
+    has_ended = False
     _failure: BaseException | None = None
 
     def __init__(self, submissions: Submissions, guard: Callable[[], None] | None = None) -> None:
@@ -182,12 +185,13 @@ class Submissions:
         """Track the future of a queued update, and return it. It may finish at any time."""
         future.number = next(self._numbers)
         self._pending[future.number] = future
-        if future.done():
+        if future.has_ended:
             self.on_done(future)
         return future
 
     def on_done(self, future: Submitted) -> None:
         """Record the outcome of a future. Idempotent."""
+        future.has_ended = True
         number = future.number
         if number not in self._pending:
             return
