@@ -8,8 +8,9 @@ import sys
 from dataclasses import make_dataclass
 from random import Random
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
+import pydantic
 import pytest
 
 from support.process import program_text
@@ -157,6 +158,19 @@ def test_refined_annotation_is_accepted(annotations: list[str], is_evaluated: bo
 def test_unrelated_type_is_refused(old: str, new: str) -> None:
     assert "Order.value changes its type" in str(Deployment(order(old)).restart("a", order(new)))
     assert "Order.value changes its type" in str(Deployment(order(new)).restart("a", order(old)))
+
+
+@pytest.mark.parametrize("kind", ["After", "Wrap", "Plain", "field"])
+def test_pydantic_type_that_a_validator_may_convert_is_accepted(kind: str) -> None:
+    annotation: Any = pydantic.HttpUrl
+    validators: dict[str, Any] = {}
+    if kind == "field":
+        validators["convert"] = pydantic.field_validator("value")(lambda value: str(value))
+    else:
+        convert = (lambda value, handler: str(handler(value))) if kind == "Wrap" else str
+        annotation = Annotated[annotation, getattr(pydantic, f"{kind}Validator")(convert)] | None
+    model = pydantic.create_model("Order", value=(annotation, None), __validators__=validators)
+    assert Deployment(order("str")).refusal(Catalog({"App": App()}, [model])) is None
 
 
 def test_refusal_names_each_rename_and_how_to_convert_the_values_of_recipes(models: Any) -> None:
