@@ -173,7 +173,9 @@ class Table(MutableMapping[_K, _V]):
         return value  # type: ignore[no-any-return]
 
     def __setitem__(self, key: _K, value: _V) -> None:
-        self._items.set(simple_key(key) or encode_key(key), value)
+        self._items.set(encoded := simple_key(key) or encode_key(key), value)
+        if value is None:
+            _forget_reads(self._items, encoded)
 
     def __delitem__(self, key: _K) -> None:
         encoded = simple_key(key) or lookup_key(key)
@@ -369,7 +371,9 @@ class Queue(MutableSequence[_V]):
         return self._items.get(self._key(index))
 
     def __setitem__(self, index: int, value: _V) -> None:  # type: ignore[override]
-        self._items.set(self._key(index), value)
+        self._items.set(key := self._key(index), value)
+        if value is None:
+            _forget_reads(self._items, key)
 
     def __delitem__(self, index: int) -> None:  # type: ignore[override]
         self._key(index)  # Raises if the index is invalid.
@@ -433,8 +437,7 @@ class Queue(MutableSequence[_V]):
     def _shift(self, position: int, step: int) -> None:
         """Overwrite an item with its neighbor."""
         self[position] = self[position + step]
-        if (owner := self._items.owner) is not None:
-            owner.writable(self._items.path, "").forget_reads(self._items.path)
+        _forget_reads(self._items)
 
     def rotate(self, steps: int = 1) -> None:
         """Move ``steps`` items from the right end to the left end, or the other way if ``steps`` is negative."""
@@ -453,6 +456,12 @@ class Queue(MutableSequence[_V]):
     def copy(self) -> deque[_V]:
         """Return a shallow copy as a deque."""
         return deque(self)
+
+
+def _forget_reads(items: Items, key: bytes | None = None) -> None:
+    """Call `Transaction.forget_reads` for a stored collection."""
+    if items.owner is not None:
+        items.owner.writable(items.path, "").forget_reads(items.path, key)
 
 
 def _note_empty(items: Items) -> tuple[str, ...]:

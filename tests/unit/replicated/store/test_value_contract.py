@@ -314,6 +314,54 @@ def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> 
     assert code.table == {1: rollback.New(user="bob", paid=False), 2: rollback.New(user="ada", paid=True)}
 
 
+def cards_after(source: str, kind: str = "dataclass", count: int = 2) -> dict[str, str]:
+    """Run a command of code whose tickets have no card, and return the card of each user's ticket."""
+    old = make_class(kind, "Ticket", user=REQUIRED, seat=REQUIRED)
+    new = make_class(kind, "Ticket", user=REQUIRED, seat=REQUIRED, card="")
+
+    def fill(self: Any, _: Any) -> None:
+        self.plain = new(user="plain", seat=0, card="plain")
+        self.keys.put("key", new(user="key", seat=0, card="key"))
+        for seat in range(1, count + 1):
+            self.table[seat] = new(user=f"table {seat}", seat=seat, card=f"table {seat}")
+            self.queue.append(new(user=f"queue {seat}", seat=seat, card=f"queue {seat}"))
+
+    def edit(self: Any, _: Any) -> None:
+        exec(source, {"self": self, "t": self.table, "q": self.queue, "new": replaced, "Ticket": old, "Table": Table})
+
+    code = read(run(edit, run(fill, Store({}), new), old), new)
+    return {each.user: each.card for each in (code.keys["key"], *code.table.values(), *code.queue, code.plain)}
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "slots"])
+@pytest.mark.parametrize(
+    ("source", "user"),
+    [
+        ("t[1], t[2] = new(t[2], seat=1), new(t[1], seat=2)", "table 2"),
+        ("t[1]; t[1] = new(t.pop(2), seat=1)", "table 2"),
+        ("t[1]; t.pop(2); t[1] = Ticket('table 2', 1)", "table 2"),
+        ("q.append(t[1]); t[1] = Ticket('eve', 1)", "eve"),
+        ("old = t[1]; t[1] = Ticket('eve', 1); q.append(old)", "eve"),
+        ("self.table = Table({1: Ticket('eve', t[1].seat)})", "eve"),
+        ("q[0], q[1] = new(q[1]), new(q[0])", "queue 1"),
+        ("self.plain; self.plain = new(t[2])", "table 2"),
+        ("self.plain; self.plain = new(self.keys['key'])", "key"),
+        ("self.plain; self.plain = None; self.plain = Ticket('eve', 0)", "eve"),
+        ("t[1]; t[1] = None; t[1] = Ticket('eve', 1)", "eve"),
+        ("q[0]; q[0] = None; q[0] = Ticket('eve', 1)", "eve"),
+    ],
+)
+def test_new_instance_does_not_get_the_unknown_field_of_another(source: str, user: str, kind: str) -> None:
+    assert cards_after(source, kind)[user] == ""
+
+
+@pytest.mark.parametrize("items", ["t.items()", "list(t.items())"])
+@pytest.mark.parametrize("seat", ["each.seat + 1", "1"])
+def test_loop_that_replaces_every_item_keeps_their_unknown_fields(items: str, seat: str) -> None:
+    cards = cards_after(f"for key, each in {items}: t[key] = new(each, seat={seat})", count=300)
+    assert list(cards.values()) == list(cards)
+
+
 @pytest.mark.parametrize("is_rebuilt", [False, True])
 def test_item_inserted_into_a_queue_does_not_get_the_unknown_field_of_another(is_rebuilt: bool) -> None:
     def insert(self: Any, _: Any) -> None:

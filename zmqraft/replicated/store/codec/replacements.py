@@ -4,16 +4,21 @@
 an immutable value would thus reset the fields that newer code has added.
 
 Instances are matched by their place: an attribute or an item, and then the names of fields. Those in a plain container
-are not matched, because nothing shows whether the command has read, deleted or reordered them.
+are not matched, because nothing shows whether the command has read, deleted or reordered them. Another
+value's data is far worse than a default, so nothing is inherited from an instance that the command stores elsewhere, or
+if `Origins` has any doubt.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.kinds import RefusedError
-from zmqraft.replicated.store.codec.registry import UnknownFields
+from zmqraft.replicated.store.codec.origins import Origins, Read
 from zmqraft.replicated.store.codec.shapes import Shape
+from zmqraft.replicated.store.objects import running
 
 #: The most common types of fields. Skipping them saves a call for each.
 _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
@@ -22,8 +27,7 @@ _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
 class _Original(NamedTuple):
     """What a replacement inherits from an instance. The command may change the instance itself."""
 
-    shape: Shape
-    unknown: UnknownFields | None
+    read: Read
     #: The same for the values of its fields, by position, if they have anything to inherit.
     children: dict[int, _Original]
 
@@ -31,7 +35,7 @@ class _Original(NamedTuple):
 class Replacements:
     """The values with unknown fields that one transaction has read. ``scope`` is its `Scope`."""
 
-    __slots__ = ("_completed", "_originals", "_read", "_rows", "_scope")
+    __slots__ = ("_completed", "_kept", "_originals", "_origins", "_rows", "_scope")
 
     def __init__(self, scope: Any) -> None:
         self._scope = scope
@@ -39,32 +43,42 @@ class Replacements:
         self._originals: dict[str, dict[bytes | None, _Original]] = {}
         #: The paths of the tables whose items are tuples that begin with the value.
         self._rows: set[str] = set()
-        #: The instances that were read, by id. One that is moved to another place inherits nothing there.
-        self._read: dict[int, Any] = {}
+        #: The instances that were read. One that is moved to another place inherits nothing there.
+        self._origins = Origins()
+        #: The ids of the `UnknownFields` that the command stores with their own instances, once it has ended.
+        self._kept: set[int] | None = None
         #: By the id of an instance: that instance, and the copy that was stored instead.
         self._completed: dict[int, tuple[Any, Any]] = {}
 
     def note_read(self, path: str, key: bytes | None, value: Any) -> None:
         """Note the value of an attribute or item, before the command can change it."""
+        self.note_seen(value)
         if original := self._original(value):
             self._originals.setdefault(path, {})[key] = original
+
+    def note_seen(self, value: Any) -> None:
+        """Note a value that the command may build a new one from."""
+        for each, shape in self._instances([value]):
+            self._origins.add(each, shape, self._scope.carried_by(each))
 
     def note_row(self, path: str, key: bytes, value: Any) -> None:
         """Like `note_read`, for an item that is stored as a tuple that begins with ``value``."""
         self._rows.add(path)
-        self.note_read(path, key, value)
+        if key not in self._originals.get(path, ()):
+            self.note_read(path, key, value)
 
-    def forget(self, path: str) -> None:
-        """Let the items of a collection inherit nothing, because their keys have changed."""
-        self._originals.pop(path, None)
+    def forget(self, path: str, key: bytes | None = None) -> None:
+        """Let an item inherit nothing, or without a ``key``, an attribute and all its items."""
+        if key is None:
+            self._originals.pop(path, None)
+        else:
+            self._originals.get(path, {}).pop(key, None)
 
     def release(self, value: Any) -> None:
         """Free a value that `Table.migrate` has read or stored."""
-        was_read = self._read.pop(id(value), None) is not None
-        was_completed = self._completed.pop(id(value), None) is not None
-        if was_read or was_completed:
-            for each in self._scope.shape_of(value).values_of(value):
-                self.release(each)
+        for each, _ in self._instances([value]):
+            self._origins.discard(each)
+            self._completed.pop(id(each), None)
 
     def complete(self, path: str, key: bytes | None, value: Any) -> Any:
         """Return what to store instead of an existing record: ``value``, or a copy with inherited fields."""
@@ -79,23 +93,52 @@ class Replacements:
         _, stored = self._completed.get(id(result), (None, result))
         return stored
 
+    def _instances(self, values: Iterable[Any]) -> Iterator[tuple[Any, Shape]]:
+        """Yield the instances in some values, which may have cycles."""
+        pending = [*values]
+        visited: dict[int, Any] = {}
+        while pending:
+            value = pending.pop()
+            if type(value) in _SCALARS or id(value) in visited:
+                continue
+            visited[id(value)] = value
+            if (shape := self._scope.shape_of(value)) is not None:
+                yield value, shape
+                pending += shape.values_of(value)
+            elif isinstance(value, dict):
+                pending += (*value, *value.values())
+            elif issubclass(type(value), (list, tuple, set, frozenset, deque)):
+                pending += value
+
+    def _is_successor(self, value: Any, read: Read) -> bool:
+        """Return whether a new instance is, beyond doubt, an edited version of the one that it overwrites."""
+        if read.unknown is None or id(value) in self._origins.reads:
+            return False
+        transaction: Any = running.source
+        # `Table.migrate` stores each value before the command ends, and says itself that it converts them in place.
+        if not transaction.is_migrating:
+            if self._kept is None:
+                instances = self._instances(transaction.values_to_store())
+                self._kept = {id(self._scope.carried_by(each)) for each, _ in instances}
+            if id(read.unknown) in self._kept:
+                return False
+        return self._origins.is_origin(read, value)
+
     def _original(self, value: Any) -> _Original | None:
-        if (shape := self._scope.shape_of(value)) is None:
+        if (read := self._origins.reads.get(id(value))) is None:
             return None
-        self._read[id(value)] = value
         children = {}
-        for position, each in enumerate(shape.values_of(value)):
+        for position, each in enumerate(read.parts):
             if type(each) not in _SCALARS and (child := self._original(each)):
                 children[position] = child
-        unknown = self._scope.carried_by(value)
-        return _Original(shape, unknown, children) if unknown or children else None
+        return _Original(read, children) if read.unknown or children else None
 
     def _inherit(self, value: Any, original: _Original) -> Any:
-        shape = original.shape
+        shape = original.read.shape
         if type(value) is not shape.cls:
             return value
         own = self._scope.carried_by(value)
-        unknown = own if own or id(value) in self._read else original.unknown
+        unknown = original.read.unknown if not own and self._is_successor(value, original.read) else own
         if unknown is own and not original.children:
             return value
         try:
