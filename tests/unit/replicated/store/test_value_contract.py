@@ -340,6 +340,7 @@ def cards_after(source: str, kind: str = "dataclass", count: int = 2) -> dict[st
         ("t[1], t[2] = new(t[2], seat=1), new(t[1], seat=2)", "table 2"),
         ("t[1]; t[1] = new(t.pop(2), seat=1)", "table 2"),
         ("t[1]; t.pop(2); t[1] = Ticket('table 2', 1)", "table 2"),
+        ("old = t[1]; t[1] = Ticket('eve', 1); t[2]; t[2] = new(old, seat=2)", "table 1"),
         ("q.append(t[1]); t[1] = Ticket('eve', 1)", "eve"),
         ("old = t[1]; t[1] = Ticket('eve', 1); q.append(old)", "eve"),
         ("self.table = Table({1: Ticket('eve', t[1].seat)})", "eve"),
@@ -360,6 +361,11 @@ def test_new_instance_does_not_get_the_unknown_field_of_another(source: str, use
 def test_loop_that_replaces_every_item_keeps_their_unknown_fields(items: str, seat: str) -> None:
     cards = cards_after(f"for key, each in {items}: t[key] = new(each, seat={seat})", count=300)
     assert list(cards.values()) == list(cards)
+
+
+def test_loop_that_changes_all_known_fields_keeps_the_unknown_ones() -> None:
+    cards = cards_after("for key, each in t.items(): t[key] = new(each, user=each.user.upper(), seat=0)", count=300)
+    assert list(cards.values()) == [user.lower() for user in cards]
 
 
 @pytest.mark.parametrize("is_rebuilt", [False, True])

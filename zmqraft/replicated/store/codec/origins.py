@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from enum import Enum
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.registry import UnknownFields
@@ -22,6 +23,8 @@ class Read(NamedTuple):
     parts: list[Any]
     unknown: UnknownFields | None
     traits: frozenset[Any]
+    #: Its position in the order of reading.
+    number: int
 
 
 def _traits(shape: Shape, parts: list[Any]) -> frozenset[Any]:
@@ -47,11 +50,12 @@ def _is_shared(part: Any) -> bool:
 class Origins:
     """The instances that one transaction has read, indexed by the values of their known fields."""
 
-    __slots__ = ("_by_part", "_by_trait", "reads")
+    __slots__ = ("_by_part", "_by_trait", "_count", "reads")
 
     def __init__(self) -> None:
         #: By the id of the instance.
         self.reads: dict[int, Read] = {}
+        self._count = 0
         #: The ids of the instances, by trait, and by the class and the id of the value of a field.
         self._by_trait: defaultdict[Any, dict[int, None]] = defaultdict(dict)
         self._by_part: defaultdict[Any, dict[int, None]] = defaultdict(dict)
@@ -60,7 +64,8 @@ class Origins:
         if id(value) in self.reads:
             return
         parts = shape.values_of(value)
-        read = self.reads[id(value)] = Read(value, shape, parts, unknown, _traits(shape, parts))
+        read = self.reads[id(value)] = Read(value, shape, parts, unknown, _traits(shape, parts), self._count)
+        self._count += 1
         for index, key in self._entries(read):
             index[key][id(value)] = None
 
@@ -71,8 +76,12 @@ class Origins:
                 if not index[key]:
                     del index[key]
 
-    def is_origin(self, read: Read, value: Any) -> bool:
-        """Return whether ``value`` fits ``read`` better than any instance with other unknown fields."""
+    def is_origin(self, read: Read, value: Any, *, is_in_turn: bool) -> bool:
+        """Return whether ``value`` fits ``read`` better than any instance with other unknown fields.
+
+        ``is_in_turn`` says that the command has replaced each instance before it read the next. Then ``read`` wins a
+        tie, and the later ones do not count.
+        """
         shape = read.shape
         parts = shape.values_of(value)
         # `dataclasses.replace` passes on the very objects in the other fields, and each read has decoded its own.
@@ -80,11 +89,14 @@ class Origins:
         if donors and all(len(each) == 1 and id(read.value) in each for each in donors):
             return True
         traits = _traits(shape, parts)
-        score = len(traits & read.traits)
+        is_in_turn = is_in_turn and not donors
+        score = len(traits & read.traits) + is_in_turn
         # An instance that has as many of the traits cannot be missing from all of these groups.
         groups = sorted((self._by_trait.get(each, {}) for each in traits), key=len)[: len(traits) - score + 1]
-        for count, identity in enumerate(chain.from_iterable(groups)):
-            rival = self.reads[identity]
+        rivals: Iterable[Iterable[Read]] = (map(self.reads.__getitem__, group) for group in groups)
+        if is_in_turn:
+            rivals = (takewhile(lambda rival: rival.number < read.number, group) for group in rivals)
+        for count, rival in enumerate(chain.from_iterable(rivals)):
             differs = (rival.unknown and rival.unknown.fields) != (read.unknown and read.unknown.fields)
             if count >= _RIVALS_MAX or (differs and len(traits & rival.traits) >= score):
                 return False

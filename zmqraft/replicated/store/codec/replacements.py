@@ -35,7 +35,7 @@ class _Original(NamedTuple):
 class Replacements:
     """The values with unknown fields that one transaction has read. ``scope`` is its `Scope`."""
 
-    __slots__ = ("_completed", "_kept", "_originals", "_origins", "_rows", "_scope")
+    __slots__ = ("_completed", "_kept", "_latest", "_mingled", "_originals", "_origins", "_rows", "_scope", "_turns")
 
     def __init__(self, scope: Any) -> None:
         self._scope = scope
@@ -45,6 +45,12 @@ class Replacements:
         self._rows: set[str] = set()
         #: The instances that were read. One that is moved to another place inherits nothing there.
         self._origins = Origins()
+        #: By class: the path, key and value of the latest read with such an instance.
+        self._latest: dict[type, tuple[str, bytes | None, Any]] = {}
+        #: The classes of which the command has read an instance before it had replaced the previous one.
+        self._mingled: set[type] = set()
+        #: By path and key: what had replaced an item when the command read the next one.
+        self._turns: dict[tuple[str, bytes | None], Any] = {}
         #: The ids of the `UnknownFields` that the command stores with their own instances, once it has ended.
         self._kept: set[int] | None = None
         #: By the id of an instance: that instance, and the copy that was stored instead.
@@ -52,14 +58,23 @@ class Replacements:
 
     def note_read(self, path: str, key: bytes | None, value: Any) -> None:
         """Note the value of an attribute or item, before the command can change it."""
-        self.note_seen(value)
+        self.note_seen(path, key, value)
         if original := self._original(value):
             self._originals.setdefault(path, {})[key] = original
 
-    def note_seen(self, value: Any) -> None:
-        """Note a value that the command may build a new one from."""
+    def note_seen(self, path: str, key: bytes | None, value: Any) -> None:
+        """Note a value that the command may build a new one from. A read-only copy has no ``key``."""
         for each, shape in self._instances([value]):
             self._origins.add(each, shape, self._scope.carried_by(each))
+            if shape.cls in self._latest and shape.cls not in self._mingled:
+                old_path, old_key, old = self._latest[shape.cls]
+                transaction: Any = running.source
+                new = transaction.touched_items(old_path).get(old_key, old)
+                if new is old or old is value or old_path in self._rows:
+                    self._mingled.add(shape.cls)
+                else:
+                    self._turns[old_path, old_key] = new
+            self._latest[shape.cls] = (path, key, value)
 
     def note_row(self, path: str, key: bytes, value: Any) -> None:
         """Like `note_read`, for an item that is stored as a tuple that begins with ``value``."""
@@ -85,8 +100,8 @@ class Replacements:
         if path not in self._originals or (original := self._originals[path].pop(key, None)) is None:
             return value
         if path in self._rows:
-            return self._inherit(value[0], original), *value[1:]
-        return self._inherit(value, original)
+            return self._inherit(value[0], original, is_in_turn=False), *value[1:]
+        return self._inherit(value, original, is_in_turn=self._turns.pop((path, key), value) is value)
 
     def as_stored(self, result: Any) -> Any:
         """Return the result of a command, with the fields that it has inherited, if any."""
@@ -110,7 +125,7 @@ class Replacements:
             elif issubclass(type(value), (list, tuple, set, frozenset, deque)):
                 pending += value
 
-    def _is_successor(self, value: Any, read: Read) -> bool:
+    def _is_successor(self, value: Any, read: Read, *, is_in_turn: bool) -> bool:
         """Return whether a new instance is, beyond doubt, an edited version of the one that it overwrites."""
         if read.unknown is None or id(value) in self._origins.reads:
             return False
@@ -122,7 +137,7 @@ class Replacements:
                 self._kept = {id(self._scope.carried_by(each)) for each, _ in instances}
             if id(read.unknown) in self._kept:
                 return False
-        return self._origins.is_origin(read, value)
+        return self._origins.is_origin(read, value, is_in_turn=is_in_turn and read.shape.cls not in self._mingled)
 
     def _original(self, value: Any) -> _Original | None:
         if (read := self._origins.reads.get(id(value))) is None:
@@ -133,12 +148,13 @@ class Replacements:
                 children[position] = child
         return _Original(read, children) if read.unknown or children else None
 
-    def _inherit(self, value: Any, original: _Original) -> Any:
+    def _inherit(self, value: Any, original: _Original, *, is_in_turn: bool) -> Any:
         shape = original.read.shape
         if type(value) is not shape.cls:
             return value
         own = self._scope.carried_by(value)
-        unknown = original.read.unknown if not own and self._is_successor(value, original.read) else own
+        inherits = not own and self._is_successor(value, original.read, is_in_turn=is_in_turn)
+        unknown = original.read.unknown if inherits else own
         if unknown is own and not original.children:
             return value
         try:
@@ -147,7 +163,7 @@ class Replacements:
             return value  # Encoding it raises the error, with the path.
         is_changed = unknown is not own
         for position, child in original.children.items():
-            part = self._inherit(parts[position], child)
+            part = self._inherit(parts[position], child, is_in_turn=is_in_turn)
             is_changed |= part is not parts[position]
             parts[position] = part
         # The copy must not hide that a mutable value is in two places.
