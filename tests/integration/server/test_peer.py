@@ -19,7 +19,15 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.clusters.local_cluster import SECRET, WITH_SECRET, RawClient, SteadyCluster, cluster_settings, wait_for
+from support.clusters.local_cluster import (
+    SECRET,
+    WITH_SECRET,
+    RawClient,
+    SteadyCluster,
+    admitted,
+    cluster_settings,
+    wait_for,
+)
 from support.command import WAIT_TIMEOUT_S, free_url
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
@@ -93,7 +101,7 @@ def in_memory_peer(settings: Settings, machine: StateMachineBase, log: MemoryLog
 
 
 def test_context_manager_lifecycle(settings: Settings) -> None:
-    peer = build_peer(settings)
+    peer = build_peer(admitted(settings))
     states: list[tuple[str, int]] = []
     closed: list[str] = []
     peer.on("state", lambda *values: states.append(values))  # type: ignore[arg-type]
@@ -148,6 +156,7 @@ def test_cannot_bind_remote_address(
     """Both hosts are reserved for documentation and tests, so neither is local."""
     forwarded = Settings(id="1", peers=(PeerAddress("1", f"{host}:8047"),), secret=SECRET, data=settings.data)
     monkeypatch.setattr("zmqraft.server.transport.binding._OWN_NAME_TIMEOUT_S", 0.1)
+    monkeypatch.setenv("ZMQRAFT_INSECURE", "1")
     with pytest.raises(ConfigurationError, match=f"cannot bind tcp://{host}:8047: {reason}"):
         build_peer(forwarded).__enter__()
 
