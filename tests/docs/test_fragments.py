@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import itertools
 import re
 import shutil
+import sqlite3
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -108,7 +110,7 @@ def test_constructors_with_keys() -> None:
 
 
 def test_word_counter_variants() -> None:
-    program, validation, generator, _ = blocks("log-layer")
+    program, validation, generator, *_ = blocks("log-layer")
     _, _, producer, *_, messages = blocks("log-clients")
     names = run(program + validation + generator + messages, itertools=itertools)
 
@@ -131,6 +133,25 @@ def test_word_counter_variants() -> None:
         run(producer)
         assert client.query(b"sugar") == b"1"
         assert client.request_message(b"version") == [b"2.1"]
+
+
+def test_storing_outcomes() -> None:
+    (block,) = [block for block in blocks("log-layer") if "INTO outcomes" in block]
+    names = run(block)
+
+    def execute(data: bytes) -> bytes:
+        if data == b"bad":
+            raise zmqraft.CommandError("too bad")
+        return data
+
+    with contextlib.closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE outcomes (request_id PRIMARY KEY, outcome)")
+        machine = SimpleNamespace(db=db, execute=execute)
+        assert names["apply"](machine, SimpleNamespace(request_id=b"1", data=b"tea")) == b"tea"
+        with pytest.raises(zmqraft.CommandError):
+            names["apply"](machine, SimpleNamespace(request_id=b"2", data=b"bad"))
+        outcomes = [names["query"](machine, request_id) for request_id in (b"1", b"2", b"3")]
+    assert outcomes == [b"accepted", b"rejected: too bad", None]
 
 
 def test_continuing_after_a_producer_error() -> None:

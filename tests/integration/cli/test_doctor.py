@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.clusters.local_cluster import SECRET, SteadyCluster, admitted, cluster_settings, wait_for
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
@@ -79,7 +79,8 @@ def test_successive_failures(tmp_path: Path) -> None:
             expect({"different settings": ["3"], "exposed files": ["3"]}, "-c", config)
         with build_peer(replace(third, data=DataSettings(tmp_path / "empty"), secret=b"another")):
             expect(at_risk | {"wrong secret": ["3"]}, "-c", config)
-        founder = admitted(replace(third, data=DataSettings(tmp_path / "alone"), peers=third.peers[2:]))
+        # Only a local peer creates a cluster although the leader calls it.
+        founder = replace(third, data=DataSettings(tmp_path / "alone"), peers=third.peers[2:], local=True)
         with build_peer(founder) as alone:
             for _ in range(peers[0].commit_index + 20):
                 alone.submit(b"data")

@@ -204,7 +204,10 @@ def test_loopback_name_binds_wildcard_only_with_remote_peers(
     assert bound == [f"tcp://{'0.0.0.0' if is_exposed else '127.0.1.1'}:{port}"]
 
 
-def test_peer_waits_for_dns_and_binds_all_local_addresses(tmp_path: Path, dns: Resolver) -> None:
+def test_peer_waits_for_dns_and_binds_all_local_addresses(
+    tmp_path: Path, dns: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ZMQRAFT_INSECURE", "1")
     (port,) = free_ports(1)
 
     def publish() -> None:
