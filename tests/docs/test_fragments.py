@@ -122,7 +122,7 @@ def test_word_counter_variants() -> None:
     original, copy = Words(), Words()
     original.counts.update(map(str, range(1234)))
     copy.counts["outdated"] = 1
-    copy.restore(Mock(chunks=original.snapshot))
+    copy.restore(Mock(chunks=lambda: filter(None, original.snapshot())))
     assert copy.counts == original.counts
     first, rejected, second = check_state_machine(Words, [b"tea", b"\xff", b"tea"])
     assert (first, second) == (b"1", b"2")
