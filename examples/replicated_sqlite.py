@@ -269,7 +269,7 @@ class Database(StateMachineBase):
         with closing(self.connect()) as source, TemporaryDirectory(dir=self.scratch) as directory:
             source.execute("BEGIN")
             source.execute("SELECT * FROM raft_progress").fetchall()  # the first read fixes what `source` sees
-            yield  # the rest runs in another thread, while updates continue
+            yield None  # the rest runs in another thread, while updates continue
             path = Path(directory, "copy")
             with closing(sqlite3.connect(path)) as copy:
                 source.backup(copy)

@@ -56,7 +56,7 @@ class WithoutPeer(TestCase):
                 log.submit_update(b"data")
                 self.assertTrue(server.poll(TIMEOUT_S * 1000))
                 self.assertIn(b"sekret", server.recv_multipart())
-                log.close()
+                log.close(wait=False)
 
     def test_blocking_clients_time_out(self) -> None:
         with ZmqRaftClient(NOBODY, secret="s") as log, self.assertRaises(RequestTimeoutError):

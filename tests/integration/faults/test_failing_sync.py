@@ -20,7 +20,7 @@ from support.clusters.local_cluster import wait_for
 from support.clusters.process_cluster import ProcessCluster, Writer, check_entries
 
 #: strace counts the calls of each thread separately. The first ones fail while the peer starts.
-CALLS = range(1, 51) if os.environ.get("ZMQRAFT_FAULTS") == "all" else (3, 30)
+CALLS = range(1, 51) if os.environ.get("ZMQRAFT_FAULTS") == "all" else (3, 15, 30)
 #: For this many bytes, a leader syncs in a separate thread.
 LARGE = 100_000
 

@@ -54,7 +54,10 @@ def peers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Peers]:
 
 
 def test_clients_and_peers_stay_with_their_cluster(peers: Peers) -> None:
-    """Peer 1 comes back without data and lists only itself, so it leads a cluster of its own."""
+    """Peer 1 comes back with the data of a cluster of its own, which it leads."""
+    founder = peers.start("1", members="1", folder="alone")
+    wait_for(lambda: founder.engine.cluster_id, "the other cluster")
+    founder.close()
     one, two, three = (peers.start(peer_id) for peer_id in "123")
     wait_for(lambda: two.engine.cluster_id and three.engine.cluster_id, "the bootstrap")
     one.close()
