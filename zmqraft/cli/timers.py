@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import click
 
 from zmqraft.backup.replay import state_before
 from zmqraft.cli.history_source import backup_option, open_history
-from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
+from zmqraft.cli.options import CONCURRENT_CALLS, ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output, to_json
 from zmqraft.cli.state import render_time, render_value
 from zmqraft.replicated import Client
@@ -105,12 +106,23 @@ def _apply(
 ) -> None:
     """Run a command for each timer. ``verb`` reports a success, and ``noun`` names what a failed call did not find."""
     unknown = []
-    with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
-        for timer_id in timer_ids:
-            if client.options(object=LOCKS).apply(command, timer_id):
-                Output().line(f"{verb} timer {timer_id}")
-            else:
-                unknown.append(str(timer_id))
+    output = Output()
+    client = Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options)
+    with client, ThreadPoolExecutor(CONCURRENT_CALLS) as pool:
+        locks = client.options(object=LOCKS)
+        for start in range(0, len(timer_ids), CONCURRENT_CALLS):
+            batch = timer_ids[start : start + CONCURRENT_CALLS]
+            calls = [pool.submit(locks.apply, command, timer_id) for timer_id in batch]
+            for timer_id, call in zip(batch, calls, strict=True):
+                if call.exception() is not None:
+                    continue
+                if call.result():
+                    output.line(f"{verb} timer {timer_id}")
+                else:
+                    unknown.append(str(timer_id))
+            # Raise an error only now, so that the output names every timer that has changed.
+            for call in calls:
+                call.result()
     if unknown:
         raise click.ClickException(f"no {noun} has the id {', '.join(unknown)}; see zmqraft timers list")
 
