@@ -661,6 +661,47 @@ class TestDuplicates:
         driver.committed(driver.read_one(b"="), 9)
         assert (first.result, type(second.result)) == (9, NotSupportedError)
 
+    @pytest.mark.parametrize("is_cancelled", [False, True])
+    @pytest.mark.parametrize("earlier", [[b"tea"], [b"tea", b"rum"], [b"rum", b"tea"]])
+    def test_late_reply_is_not_taken_for_other_data(
+        self, earlier: list[bytes], is_cancelled: bool, driver: Driver
+    ) -> None:
+        driver.auto_reply_probes = True
+        for data in earlier:
+            request = UpdateRequest(SECRET, self.ID, data, Sink(), driver.now + TICK)
+            driver.start(request)
+            driver.read_one(b"=")
+            if is_cancelled:
+                driver.session.cancel(request)
+            driver.advance(2 * TICK)
+        sink = driver.update(b"rum", request_id=self.ID)
+        driver.read_one(b"=")
+        driver.committed(self.ID, 9)
+        assert sink.pending
+        # Only the leader knows which data it has, so it is asked again, on a connection without late replies.
+        assert len(driver.links) == 2
+        driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True)
+        driver.committed(driver.read_one(b"="), 10)
+        assert sink.result == 10
+
+    def test_late_reply_to_a_retransmission_is_not_taken_for_other_data(self) -> None:
+        driver = Driver.for_peer()
+        first = UpdateRequest(SECRET, self.ID, b"tea", Sink())
+        driver.start(first)
+        driver.session.resend(first, driver.now)
+        driver.committed(self.ID, 9)
+        sink = driver.update(b"rum", request_id=self.ID)
+        driver.committed(self.ID, 9)
+        assert sink.pending
+
+    def test_late_reply_completes_a_retry(self, driver: Driver) -> None:
+        driver.update(b"tea", request_id=self.ID, timeout=TICK)
+        driver.advance(2 * TICK)
+        retry = driver.update(b"tea", request_id=self.ID)
+        driver.committed(self.ID, 9)
+        assert retry.result == 9
+        assert len(driver.links) == 1
+
     @pytest.mark.parametrize("shorter", [0, 1, 2])
     def test_duplicates_have_independent_deadlines(self, shorter: int, driver: Driver) -> None:
         sinks = [driver.update(request_id=self.ID, timeout=0.2 if n == shorter else 60) for n in range(3)]

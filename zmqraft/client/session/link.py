@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import enum
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 
-from zmqraft.client.session.requests import Request
+from zmqraft.client.session.requests import Request, UpdateRequest
+
+#: The capacity of `LateReplies`, which is twice the default number of updates in flight.
+_LATE_REPLIES_MAX = 16384
 
 
 class Phase(enum.Enum):
@@ -21,6 +24,24 @@ class Phase(enum.Enum):
     PAUSED = enum.auto()
     #: The peer gets the requests.
     READY = enum.auto()
+
+
+class LateReplies(OrderedDict[bytes, set[int]]):
+    """The latest updates that have ended, but may still get a reply: the hashes of their data, by request id.
+
+    A reply names only the request id. So a late one could pass for the success of other data with that id.
+    """
+
+    def expect(self, request: Request) -> None:
+        """Record a request that is ending. The reply to a batch has a message id that is never reused."""
+        if isinstance(request, UpdateRequest) and request.sent_at and not request.is_batch:
+            self.setdefault(request.id, set()).add(hash(request.data))
+            if len(self) > _LATE_REPLIES_MAX:
+                self.popitem(last=False)
+
+    def is_ambiguous(self, request: Request) -> bool:
+        """Return whether a reply with this request's id, which must be a key, may be about other data."""
+        return isinstance(request, UpdateRequest) and self[request.id] != {hash(request.data)}
 
 
 @dataclass(slots=True, eq=False)
@@ -44,6 +65,8 @@ class Link:
     sequence: int = 0
     #: The probe that awaits a reply, if any.
     probe: Request | None = None
+    #: The updates that have ended, but may still get a reply on this connection.
+    late_replies: LateReplies = field(default_factory=LateReplies)
     #: URLs to poll for a new leader while the peer is unresponsive.
     polled_peers: tuple[str, ...] = ()
 
