@@ -64,6 +64,12 @@ def test_own_broadcast_is_refused(tmp_path: Path) -> None:
         ZmqRaft("a", {"a": free_url()}, machine, data_dir=tmp_path, secret="s").start()
 
 
+def test_own_broadcast_follows_the_peers_setting(tmp_path: Path, wildcard: str) -> None:
+    machine = BroadcastStateMachine(f"tcp://{wildcard}")
+    with pytest.raises(ConfigurationError, match=IN_USE):
+        ZmqRaft("a", {"a": free_url()}, machine, data_dir=tmp_path, secret="s", insecure=True).start()
+
+
 @pytest.mark.parametrize("command", [("run",), ("kv", "run")])
 def test_command_needs_insecure(
     tmp_path: Path, command: tuple[str, ...], wildcard: str, monkeypatch: pytest.MonkeyPatch

@@ -68,7 +68,7 @@ class BroadcastStateMachine(StateMachineBase):
         heartbeat_interval: The interval between heartbeats, in seconds.
         persistence: Stores the last applied index across restarts. It is closed with the state machine.
         keys: Enables CURVE encryption, and restricts subscriptions to authorized keys. Without keys, the address must
-            be loopback, unless ``ZMQRAFT_INSECURE=1`` is set.
+            be loopback, unless the peer is ``insecure``.
 
     Attributes:
         url: The URL advertised to subscribers.
@@ -145,6 +145,10 @@ class BroadcastStateMachine(StateMachineBase):
         if broadcast.bind is None:
             machine._peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
         return machine
+
+    def _allow_insecure(self) -> None:
+        """Let `start` bind any address without keys. A peer with the setting ``insecure`` calls this."""
+        self._is_loopback_only = False
 
     @property
     def last_applied(self) -> int:
