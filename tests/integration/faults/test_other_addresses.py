@@ -108,6 +108,27 @@ def test_member_that_stays_confirms_the_move_of_another(tmp_path: Path) -> None:
     assert link_to_first(with_first_at(second, with_key(free_url(), key))) == first.url
 
 
+def test_member_without_data_names_the_unfinished_move(tmp_path: Path) -> None:
+    """It must reach both other members, but the leader still reports their old addresses."""
+    create_key(tmp_path / "keys" / "admin", "admin")
+    old = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
+    with SteadyCluster(old) as cluster:
+        wait_for(lambda: all(peer.last_applied for peer in cluster.peers.values()), "the bootstrap")
+    peers = tuple(PeerAddress(each.id, with_key(free_url(), split_key(each.url)[1])) for each in old[0].peers)
+    *moved, empty = (replace(each, peers=peers) for each in old)
+    shutil.rmtree(tmp_path / "3")
+    for each in moved:
+        assert move_offline(each, lambda _: None)
+    with SteadyCluster([*moved, empty]) as cluster:
+        peer = cluster.peers["3"]
+        wait_for(lambda: "zmqraft member update" in peer.status()["admission"]["message"], "the remedy")
+        members = [{"id": each.id, "url": each.url} for each in peers]
+        config = write_config(tmp_path, members, secret=SECRET.decode(), keys=str(tmp_path / "keys"))
+        result = run_command("member", "update", "-c", config, "--timeout", str(WAIT_TIMEOUT_S))
+        assert result.returncode == 0, result.stderr
+        wait_for(lambda: peer.is_admitted, "the admission")
+
+
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_copy_of_replica_never_joins_the_original(
     tmp_path: Path, is_compacted: bool, caplog: pytest.LogCaptureFixture
