@@ -20,6 +20,8 @@ from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer
 from zmqraft.replicated.caller.calls import Callee
 from zmqraft.replicated.messages import decode_result
 from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.node.owner import code_digest
+from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.records import Store
 
 WITH_DICT = ["dataclass", "attrs", "model"]
@@ -137,25 +139,81 @@ class CardPayment(Payment):
         return [self.amount, self.fee]
 
 
-def test_pydantic_union_serializes_all_fields_of_a_subclass() -> None:
-    payment = CardPayment(amount=10, fee=2)
-    code = read(stored(payment), CardPayment)
-    adapter = pydantic.TypeAdapter(list[Payment | CardPayment])
-    payments = [code.plain, code.table[1], code.queue[0], code.keys["key"]]
-    assert adapter.dump_json(adapter.validate_python(payments)) == adapter.dump_json([payment] * 4)
+class ValidatedPayment(CardPayment, validate_assignment=True):
+    pass
 
 
-def test_subclass_of_a_model_is_read_only_and_its_copies_are_not() -> None:
-    payment = read(stored(CardPayment(amount=10, fee=2)), CardPayment).plain
-    for change in (lambda: setattr(payment, "fee", 3), lambda: payment.tags.append("a")):
+@dataclasses.dataclass
+class Charge:
+    amount: int
+
+
+@dataclasses.dataclass
+class CardCharge(Charge):
+    fee: int
+    tags: list[str] = dataclasses.field(default_factory=list)
+
+    @functools.cached_property
+    def parts(self) -> list[int]:
+        return [self.amount, self.fee]
+
+
+@pydantic.dataclasses.dataclass(config={"validate_assignment": True})
+class ValidatedCharge(CardCharge):
+    pass
+
+
+SUBCLASSES = [CardPayment, ValidatedPayment, CardCharge, ValidatedCharge]
+
+
+@pytest.mark.parametrize("cls", SUBCLASSES)
+def test_pydantic_union_serializes_all_fields_of_a_subclass(cls: Any) -> None:
+    base: Any = Payment if issubclass(cls, Payment) else Charge
+    adapter = pydantic.TypeAdapter(base | cls)
+    store = stored(cls(amount=10, fee=2), cls)
+    leader = Leader(code := app(lambda self, _: adapter.dump_json(self.keys["key"])), store, types=[cls])
+    local_reads = [code.plain, code.table[1], code.queue[0], code.keys["key"]]
+    dumps = {adapter.dump_json(adapter.validate_python(each)) for each in local_reads}
+    assert dumps | {leader.apply(code.run)} == {b'{"amount":10,"fee":2,"tags":[]}'}
+
+
+@pytest.mark.parametrize("cls", SUBCLASSES)
+def test_subclass_is_read_only_and_its_copies_are_not(cls: Any) -> None:
+    payment = read(stored(cls(amount=10, fee=2)), cls).plain
+    for change in (lambda: setattr(payment, "fee", 3), lambda: delattr(payment, "fee"), payment.tags.clear):
         with pytest.raises(TypeError, match="read-only outside a command"):
             change()
     payment.parts.clear()
     copies = [copy.copy(payment), copy.deepcopy(payment), pickle.loads(pickle.dumps(payment))]
-    for each in [*copies, payment.model_copy(update={"amount": 10})]:
+    for each in [*copies, replaced(payment, amount=10)]:
         each.fee = 3
-        assert each == CardPayment(amount=10, fee=3)
-    assert (payment, payment.parts) == (CardPayment(amount=10, fee=2), [10, 2])
+        assert each == cls(amount=10, fee=3)
+        del each.fee
+        assert not hasattr(each, "fee")
+    assert (payment, payment.parts) == (cls(amount=10, fee=2), [10, 2])
+
+
+@pytest.mark.parametrize("cls", [ValidatedPayment, ValidatedCharge])
+def test_copy_of_a_read_only_subclass_validates_assignments(cls: Any) -> None:
+    payment = copy.copy(read(stored(cls(amount=10, fee=2)), cls).plain)
+    with pytest.raises(pydantic.ValidationError):
+        payment.fee = "much"
+
+
+@pytest.mark.parametrize("cls", SUBCLASSES)
+def test_command_cannot_change_a_subclass_in_a_key_value(cls: Any) -> None:
+    with pytest.raises(TypeError, match="read-only"):
+        run(lambda self, _: setattr(self.keys["key"], "fee", 3), stored(cls(amount=10, fee=2)), cls)
+
+
+def test_reading_a_subclass_leaves_the_digest_of_the_code() -> None:
+    cls = dataclasses.make_dataclass("Refund", ["fee"], bases=(Charge,))
+    cls.__module__ = __name__
+    codec = Codec(owners=[], types=[cls])
+    digest = code_digest(cls)
+    assert codec.decode(codec.encode(cls(10, 2)), is_frozen=True).fee == 2
+    Codec(owners=[], types=[cls])
+    assert code_digest(cls) == digest
 
 
 def test_subclass_of_a_model_has_its_unknown_fields_in_a_local_read() -> None:
@@ -164,13 +222,19 @@ def test_subclass_of_a_model_has_its_unknown_fields_in_a_local_read() -> None:
     assert unknown_fields(read(stored(new(amount=10, fee=2)), old).plain) == {"fee": 2}
 
 
-def test_command_can_store_a_read_only_subclass_of_a_model_twice() -> None:
+@pytest.mark.parametrize("cls", SUBCLASSES)
+def test_command_can_store_a_subclass_twice_only_if_it_is_read_only(cls: Any) -> None:
     def spread(self: Any, _: Any) -> None:
         self.table[2] = self.table[3] = self.keys["key"]
 
-    payment = CardPayment(amount=10, fee=2)
-    code = read(run(spread, stored(payment), CardPayment), CardPayment)
+    def share(self: Any, _: Any) -> None:
+        self.table[2] = self.table[1]
+
+    payment = cls(amount=10, fee=2)
+    code = read(run(spread, stored(payment), cls), cls)
     assert code.table[2] == code.table[3] == payment
+    with pytest.raises(ValueError, match="in two places"):
+        run(share, stored(payment), cls)
 
 
 # --- compatible deploys -----------------------------------------------------------------------------------------------

@@ -63,11 +63,13 @@ class Kind:
         members: For an enum, the members that are stored as their name. The compiled loops use this, too.
         can_carry: Whether an instance can keep its `UnknownFields`, the stored fields that its class lacks, in its
             ``__dict__``. Copies of the instance then keep those fields, too.
+        keeps_type: Whether `join_frozen` protects an instance through its ``__dict__``, instead of by a subclass.
     """
 
     plain_names: tuple[str, ...] | None = None
     members: Mapping[str, Any] = MappingProxyType({})
     can_carry = False
+    keeps_type = False
 
     def __init__(self, cls: type[Any], header: str, *, is_mutable: bool = False) -> None:
         self.cls = cls

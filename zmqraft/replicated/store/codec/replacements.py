@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
+from zmqraft.replicated.store.codec.frozen import is_read_only
 from zmqraft.replicated.store.codec.kinds import RefusedError
 from zmqraft.replicated.store.codec.origins import Origins, Read
 from zmqraft.replicated.store.codec.shapes import Shape
@@ -150,7 +151,7 @@ class Replacements:
 
     def _inherit(self, value: Any, original: _Original, *, is_in_turn: bool) -> Any:
         shape = original.read.shape
-        if type(value) is not shape.cls:
+        if type(value) is not shape.cls or (shape.keeps_type and is_read_only(value)):
             return value
         own = self._scope.carried_by(value)
         inherits = not own and self._is_successor(value, original.read, is_in_turn=is_in_turn)

@@ -107,6 +107,9 @@ class Shape(Kind):
         has_dict = bool(cls.__dictoffset__)
         replaces_dict = getattr(cls, "__pydantic_config__", {}).get("validate_assignment")
         self.can_carry = has_dict and not replaces_dict
+        # To serialize `Base | Sub`, pydantic looks for the exact type of the value. Failing that, it takes the first
+        # class that fits, and so omits the fields that `Base` lacks.
+        self.keeps_type = is_mutable and has_dict and any(map(_is_model_or_dataclass, cls.__mro__[1:]))
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
@@ -115,13 +118,17 @@ class Shape(Kind):
 
     @cached_property
     def frozen_class(self) -> type:
-        """The class of read-only instances."""
+        """The class of read-only instances, unless `keeps_type` is set."""
         if not self.is_mutable:
             return self.cls
         # Replace each `cached_property` with a plain property. Readers share a read-only instance, so they would also
         # share its cached value, which they could modify.
         uncached = {name: property(member.func) for name, member in _cached_properties(self.cls).items()}
         return read_only_class(self.cls, self._thaw, **uncached)
+
+    @cached_property
+    def _frozen_vars_class(self) -> type:
+        return read_only_vars_class(self.cls, _cached_properties(self.cls))
 
     def values_of(self, value: Any) -> list[Any]:
         """Return the values of the fields of an instance, with `UNSET` for a missing one."""
@@ -147,7 +154,11 @@ class Shape(Kind):
         return self._build(self.cls, parts)
 
     def join_frozen(self, parts: list[Any]) -> Any:
-        return self._build(self.frozen_class, parts)
+        if not self.keeps_type:
+            return self._build(self.frozen_class, parts)
+        value = self.join(parts)
+        object.__setattr__(value, "__dict__", copy_as(self._frozen_vars_class, vars(value)))
+        return value
 
     def _parts(self, value: Any) -> list[Any]:
         """Like `split`, but without its checks, since an upgrade may copy an instance before it sets all fields."""
@@ -208,20 +219,6 @@ class ModelShape(Shape):
         # If a model allows extras and validates assignments, then pydantic treats the `UNKNOWN` entry of its `__dict__`
         # as an extra at the next assignment. So such a model cannot carry unknown fields.
         self.can_carry = not (self._allows_extra and cls.model_config.get("validate_assignment"))
-        #: After `keep_type`, the class of the ``__dict__`` of a read-only instance.
-        self._vars_class: type | None = None
-
-    def keep_type(self) -> None:
-        """If the model extends another, protect read-only instances through their ``__dict__``, and not by a subclass.
-
-        To serialize ``Base | Model``, pydantic looks for the exact type of the value. Failing that, it takes the first
-        class that fits, and so omits the fields that ``Base`` lacks.
-        """
-        bases = [base for base in self.cls.__mro__[1:] if hasattr(base, "__pydantic_fields_set__")]
-        extends_model = any(base.__module__.partition(".")[0] != "pydantic" for base in bases)
-        # A validated assignment replaces the whole `__dict__`, so only a subclass can refuse it.
-        if extends_model and self.is_mutable and not self.cls.model_config.get("validate_assignment"):
-            self._vars_class = read_only_vars_class(self.cls, _cached_properties(self.cls))
 
     @property
     def private_names(self) -> dict[str, bool]:
@@ -242,11 +239,7 @@ class ModelShape(Shape):
         return [*super()._parts(value), None if is_trivial else self.state(value)]
 
     def join_frozen(self, parts: list[Any]) -> Any:
-        if self._vars_class is None:
-            value = super().join_frozen(parts)
-        else:
-            value = self.join(parts)
-            object.__setattr__(value, "__dict__", copy_as(self._vars_class, vars(value)))
+        value = super().join_frozen(parts)
         for name in ("__pydantic_extra__", "__pydantic_private__"):
             if getattr(value, name) is not None:
                 object.__setattr__(value, name, freeze(getattr(value, name)))
@@ -282,6 +275,13 @@ class ModelShape(Shape):
         object.__setattr__(value, "__pydantic_extra__", extra)
         object.__setattr__(value, "__pydantic_private__", private)
         return value
+
+
+def _is_model_or_dataclass(cls: type) -> bool:
+    """Return whether pydantic serializes a class by its fields. Its own base classes have none."""
+    if hasattr(cls, "__pydantic_fields_set__"):
+        return cls.__module__.partition(".")[0] != "pydantic"
+    return dataclasses.is_dataclass(cls)
 
 
 def _cached_properties(cls: type) -> dict[str, Any]:
