@@ -40,6 +40,14 @@ UPGRADE = """
     def upgrade(self, old_version):
         self.seats["A1"].email = unknown_fields(self.seats["A1"]).%s("email")
 """
+SKIPPED = (
+    APP.replace("self.banned =", "self.tax = 20; self.banned =")
+    + """
+    version = 2
+    def upgrade(self, old_version):
+        self.tax *= 100
+"""
+)
 
 
 class Office(Replicated):
@@ -82,8 +90,18 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         ),
         (REQUIRED + UPGRADE % "get", ["--upgrade-timeout", "1e-9"], 1, "error: the upgrade took"),
         (APP.replace("frozen=True", "").replace("{Ban()}", "set()"), [], 1, "error: cannot read Office.banned"),
+        (SKIPPED, [], 1, "error: Office.upgrade failed, and changed nothing: SchemaError: it has changed Office.tax"),
     ],
-    ids=["same", "required field", "upgrade", "failing upgrade", "removed attribute", "slow upgrade", "unhashable"],
+    ids=[
+        "same",
+        "required field",
+        "upgrade",
+        "failing upgrade",
+        "removed attribute",
+        "slow upgrade",
+        "unhashable",
+        "skipped release",
+    ],
 )
 def test_check(config: Path, tmp_path: Path, source: str, options: list[str], status: int, text: str) -> None:
     # The command runs in this process, so each version needs a module of its own.
