@@ -194,7 +194,7 @@ def test_checksum_is_equal_for_equal_content(database: Any, tmp_path: Path) -> N
     with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path / "replayed"))) as restarted:
         assert apply(restarted, CHECKSUM) == [expected]
     with contextlib.closing(Database(sqlite_peer.settings_in(tmp_path / "restored"))) as restored:
-        restored.restore(mock.Mock(chunks=database.snapshot))
+        restored.restore(mock.Mock(chunks=lambda: filter(None, database.snapshot())))
         assert apply(restored, CHECKSUM) == [expected]
 
     database.writer.execute("DROP TABLE hidden")  # SQL cannot name the order of its rows
