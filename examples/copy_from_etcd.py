@@ -6,8 +6,6 @@ import sys
 
 from zmqraft import Client, KeyValue
 
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
-
 
 def text_or_bytes(data: bytes) -> str | bytes:
     try:
@@ -28,7 +26,7 @@ for pair in json.load(sys.stdin).get("kvs", []):
     else:
         items[key] = value if "--bytes" in sys.argv else text_or_bytes(value)
 
-with Client(PEERS, secret="name of the cluster") as client:
+with Client.from_env() as client:
     for name, item in items.items():
         client.apply(KeyValue.put, name, item)
         print(name)

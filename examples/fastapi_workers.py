@@ -1,16 +1,12 @@
 """A web application whose workers share vote counts, on three hosts with four workers each.
 
-On host a: PEER=a uvicorn fastapi_workers:app --host 0.0.0.0 --workers 4
+On host a: ZMQRAFT_CONFIG=cluster/cluster.yaml ZMQRAFT_ID=a uvicorn fastapi_workers:app --host 0.0.0.0 --workers 4
 """
-
-import os
 
 from fastapi import FastAPI
 
 from zmqraft import Replicated, Table, command
 from zmqraft.asyncio import Peer
-
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Votes(Replicated):
@@ -24,7 +20,7 @@ class Votes(Replicated):
 
 
 votes = Votes()
-peer = Peer(os.environ["PEER"], PEERS, votes, data_dir="votes", secret="votes")
+peer = Peer.from_env(votes)
 app = FastAPI(lifespan=peer.lifespan)
 
 

@@ -1,20 +1,17 @@
 """Feature flags that workers read from memory, and that are pushed to browsers over a WebSocket.
 
-Run `PEER=a uvicorn feature_flags:app`, and likewise with b and c on other hosts.
+Run `ZMQRAFT_ID=a uvicorn feature_flags:app`, and likewise with b and c on other hosts.
 """
 
 import asyncio
-import os
 
 from fastapi import FastAPI, WebSocket
 
 from zmqraft import KeyValue
 from zmqraft.asyncio import Peer
 
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
-
 flags = KeyValue()
-peer = Peer(os.environ["PEER"], PEERS, flags, data_dir="flags", secret="flags")
+peer = Peer.from_env(flags)
 app = FastAPI(lifespan=peer.lifespan)
 
 

@@ -1,11 +1,9 @@
 """Import the log of another cluster into a replicated object. Each run resumes where the last one ended."""
 
+import sys
 from itertools import islice
 
 from zmqraft import Peer, Replicated, Table, ZmqRaftSubscriber, command
-
-OLD_PEERS = ["127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247"]
-NEW_PEERS = {"a": "127.0.0.1:8347"}
 
 
 class Votes(Replicated):
@@ -26,10 +24,9 @@ class Votes(Replicated):
 
 votes = Votes()
 with (
-    Peer("a", NEW_PEERS, votes, data_dir="new-votes", secret="new votes") as peer,
-    ZmqRaftSubscriber(
-        OLD_PEERS,
-        secret="votes",
+    Peer.from_env(votes) as peer,
+    ZmqRaftSubscriber.from_config(
+        sys.argv[1],  # the configuration file of the old cluster
         timeout=30,
         last_index=votes.imported_index,
         last_term=votes.imported_term,

@@ -1,7 +1,7 @@
 """Write orders from any host to a database exactly once, even if processes crash.
 
-Accept orders on three hosts with `python orders_to_sqlite.py a` (or b or c), one per line of input. Write them to the
-database on any host with `python orders_to_sqlite.py`.
+Accept orders on three hosts with `ZMQRAFT_ID=a python orders_to_sqlite.py accept` (or b or c), one per line of input.
+Write them to the database on any host with `python orders_to_sqlite.py`.
 """
 
 import contextlib
@@ -10,8 +10,6 @@ import sys
 from itertools import islice
 
 from zmqraft import Observer, Peer, Replicated, Table, command
-
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 class Orders(Replicated):
@@ -31,16 +29,16 @@ class Orders(Replicated):
             self.pending.pop(number, None)
 
 
-def accept_orders(me: str) -> None:
+def accept_orders() -> None:
     # Without a timeout, a call blocks until a quorum is available.
-    with Peer(me, PEERS, orders, data_dir="orders", secret="orders", timeout=None) as peer:
+    with Peer.from_env(orders, timeout=None) as peer:
         for line in sys.stdin:
             print("order", peer.apply(orders.add, line.strip()), flush=True)
 
 
 def write_orders() -> None:
     with (
-        Observer(PEERS, orders, secret="orders", timeout=None) as observer,
+        Observer.from_env(orders, timeout=None) as observer,
         contextlib.closing(sqlite3.connect("orders.db")) as database,
     ):
         database.execute("CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, text TEXT)")
@@ -53,7 +51,7 @@ def write_orders() -> None:
 
 
 orders = Orders()
-if len(sys.argv) > 1:
-    accept_orders(sys.argv[1])
+if sys.argv[1:] == ["accept"]:
+    accept_orders()
 else:
     write_orders()

@@ -1,10 +1,9 @@
-"""Run each scheduled job on one host: `python scheduler.py a`, and likewise with b and c.
+"""Run each scheduled job on one host: `ZMQRAFT_ID=a python scheduler.py`, and likewise with b and c.
 
 If that host fails, another one takes over, starting with the missed or interrupted jobs.
 """
 
 import asyncio
-import sys
 from datetime import UTC, datetime
 
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
@@ -12,8 +11,6 @@ from apscheduler.triggers.cron import CronTrigger
 
 from zmqraft import KeyValue
 from zmqraft.asyncio import Peer
-
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 
 async def write_report() -> None:
@@ -23,7 +20,7 @@ async def write_report() -> None:
 JOBS = {"report": (write_report, CronTrigger(minute="*", timezone="UTC"))}
 
 
-async def main(me: str) -> None:
+async def main() -> None:
     last_runs = KeyValue()
 
     async def run(name: str) -> None:
@@ -44,8 +41,8 @@ async def main(me: str) -> None:
         finally:
             scheduler.shutdown()
 
-    async with Peer(me, PEERS, last_runs, data_dir="jobs", secret="jobs") as peer:
+    async with Peer.from_env(last_runs) as peer:
         await peer.run_on_one("scheduler", run_jobs)
 
 
-asyncio.run(main(sys.argv[1]))
+asyncio.run(main())

@@ -6,23 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from support.command import replace_ports
+from support.command import free_url, replace_ports, run_command
 from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
 from zmqraft.testing import LocalCluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-def ports_of(cluster: LocalCluster) -> dict[int, int]:
-    ports = [int(peer.url.rpartition(":")[2]) for peer in cluster.peers.values()]
-    return dict(zip((8047, 8147, 8247), ports, strict=True))
-
-
-def run(name: str, ports: dict[int, int], directory: Path) -> list[str]:
+def run(name: str, ports: dict[int, int], directory: Path, *arguments: str | Path, **env: str) -> list[str]:
     """Run an example, and return the lines that it prints. ``ports`` is passed to `replace_ports`."""
     program = directory / name
     program.write_text(replace_ports((EXAMPLES / name).read_text(encoding="utf-8"), ports), encoding="utf-8")
-    result = run_process(*PYTHON, program, cwd=directory)
+    result = run_process(*PYTHON, program, *arguments, cwd=directory, env=env)
     assert (result.returncode, NEW_CLUSTER_WARNING.sub("", result.stderr)) == (0, ""), result.stderr
     return result.stdout.splitlines()
 
@@ -45,16 +40,20 @@ def test_lock(tmp_path: Path) -> None:
 
 
 def test_log_import_resumes(tmp_path: Path) -> None:
-    with LocalCluster(None, settings={"secret": "votes"}) as cluster:
-        ports = ports_of(cluster)
+    assert run_command("init", tmp_path / "new", free_url()).returncode == 0
+
+    def import_from(old: LocalCluster) -> list[str]:
+        return run("import_a_log.py", {}, tmp_path, old.config, ZMQRAFT_CONFIG="new/cluster.yaml", ZMQRAFT_ID="a")
+
+    with LocalCluster() as cluster:
         for names, counts in ([b"Ada"] * 1500, {"Ada": 1500}), ([b"Bob", b"Ada"], {"Ada": 1501, "Bob": 1}):
             with cluster.producer() as producer:
                 for name in names:
                     producer.send(name)
-            assert run("import_a_log.py", ports, tmp_path) == [str(counts)]
-    with LocalCluster(None, settings={"secret": "votes"}) as recreated:
+            assert import_from(cluster) == [str(counts)]
+    with LocalCluster() as recreated:
         with recreated.producer() as producer:
             for _ in range(1600):
                 producer.send(b"Eve")
         with pytest.raises(AssertionError, match="HistoryLostError"):
-            run("import_a_log.py", ports | ports_of(recreated), tmp_path)
+            import_from(recreated)

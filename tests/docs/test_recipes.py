@@ -19,23 +19,36 @@ import pytest
 from websockets.sync.client import connect
 
 from support.clusters.applications import ScriptCluster
-from support.clusters.embedded import SECRET, EmbeddedCluster
 from support.clusters.local_cluster import wait_for
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.docs.markdown import blocks_of, code_of
-from zmqraft import KeyValue
+from support.process import Process
+from zmqraft import KeyValue, Peer
 
 ROOT = Path(__file__).parents[2]
 PEERS = "abc"
+CONFIG = "cluster/cluster.yaml"
 
 
-def write(cluster: ScriptCluster, name: str, *replacements: tuple[str, str]) -> None:
-    """Copy an example to the cluster's directory, with text replacements."""
+def source_of(name: str, *replacements: tuple[str, str]) -> str:
+    """Return the source of an example, with text replacements."""
     source = (ROOT / "examples" / name).read_text(encoding="utf-8")
     for old, new in replacements:
         assert old in source
         source = source.replace(old, new)
-    cluster.write(name, source)
+    return source
+
+
+def write(cluster: ScriptCluster, name: str, *replacements: tuple[str, str]) -> None:
+    """Copy an example to the cluster's directory, and create the configuration and keys that the guide asks for."""
+    (cluster.directory / name).write_text(source_of(name, *replacements), encoding="utf-8")
+    if not (cluster.directory / CONFIG).exists():
+        assert run_command("init", cluster.directory / "cluster", *cluster.peers.values()).returncode == 0
+
+
+def start(cluster: ScriptCluster, peer: str, *arguments: str, name: str = "") -> Process:
+    """Start Python with the environment of a peer's host."""
+    return cluster.python(name or peer, *arguments, ZMQRAFT_CONFIG=CONFIG, ZMQRAFT_ID=peer)
 
 
 @pytest.fixture
@@ -72,7 +85,7 @@ def serve(cluster: ScriptCluster, application: str, *options: str) -> dict[str, 
     """Run a web application on three simulated hosts, and return their addresses."""
     ports = dict(zip(PEERS, free_ports(3), strict=True))
     for peer, port in ports.items():
-        cluster.python(peer, "-m", "uvicorn", f"{application}:app", "--port", str(port), *options, PEER=peer)
+        start(cluster, peer, "-m", "uvicorn", f"{application}:app", "--port", str(port), *options)
     return {peer: f"127.0.0.1:{port}" for peer, port in ports.items()}
 
 
@@ -126,7 +139,7 @@ def test_scheduler_failover(cluster: ScriptCluster) -> None:
     # The lease must not expire on a busy machine. A clean shutdown releases it.
     write(cluster, "scheduler.py", ('minute="*"', 'second="*"'), ("run_jobs)", "run_jobs, ttl=600)"))
     for peer in PEERS:
-        cluster.python(peer, "scheduler.py", peer)
+        start(cluster, peer, "scheduler.py")
 
     def hosts_with_reports() -> list[str]:
         return [peer for peer in PEERS if "report written" in cluster.lines(peer)]
@@ -143,7 +156,7 @@ def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
     added = ("name, now, revision=0", "name, datetime(2020, 1, 1, tzinfo=UTC), revision=0")
     write(cluster, "scheduler.py", ('minute="*"', 'year="2021"'), added)
     for peer in PEERS:
-        cluster.python(peer, "scheduler.py", peer)
+        start(cluster, peer, "scheduler.py")
     wait_for(lambda: any("report written" in cluster.lines(peer) for peer in PEERS), "the report of 2021")
 
 
@@ -168,7 +181,7 @@ def test_service_discovery(cluster: ScriptCluster) -> None:
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
     for name, port in services.items():
         service, host = name.split("-")
-        cluster.python(name, "service_registry.py", host, service, port)
+        start(cluster, host, "service_registry.py", service, f"127.0.0.1:{port}", name=name)
     for name in services:
         for other, port in services.items():
             cluster.wait_for_lines(name, f"up: {other[:-2]}/127.0.0.1:{port}")
@@ -177,11 +190,33 @@ def test_service_discovery(cluster: ScriptCluster) -> None:
         cluster.wait_for_lines(name, "down: search/127.0.0.1:8001")
 
 
+def test_service_registers_again_after_its_lease_has_expired(cluster: ScriptCluster) -> None:
+    write(cluster, "service_registry.py", ("ttl=10", "ttl=3"))
+    for peer in PEERS:
+        start(cluster, peer, "service_registry.py", "search", peer)
+    cluster.wait_for_lines("a", "up: search/c")
+    cluster.running["c"].send_signal(signal.SIGSTOP)
+    try:
+        cluster.wait_for_lines("a", "down: search/c")
+    finally:
+        cluster.running["c"].send_signal(signal.SIGCONT)
+
+    def is_registered() -> bool:
+        changes = [line for line in cluster.lines("a") if line.endswith(": search/c")]
+        return changes[-1] == "up: search/c"
+
+    wait_for(is_registered, "the new registration")
+
+
 def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     expected = [f"order {number}" for number in range(6)]
     # The first consumer crashes after writing orders, but before acknowledging them.
     write(cluster, "orders_to_sqlite.py", ("observer.apply(orders.remove, [*batch])", "sys.exit(2)"))
-    shops = [cluster.python(peer, "orders_to_sqlite.py", peer) for peer in PEERS]
+    assert run_command("keys", "new", cluster.directory / "cluster/keys/consumer").returncode == 0
+    shops = [start(cluster, peer, "orders_to_sqlite.py", "accept") for peer in PEERS]
+
+    def consume(name: str) -> Process:
+        return cluster.python(name, "orders_to_sqlite.py", ZMQRAFT_CONFIG=CONFIG, ZMQRAFT_KEYS="cluster/keys/consumer")
 
     def order(texts: list[str]) -> None:
         for number, text in enumerate(texts):
@@ -192,10 +227,10 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
             return [text for (text,) in database.execute("SELECT text FROM orders ORDER BY text")]
 
     order(expected[:3])
-    assert cluster.python("crashing", "orders_to_sqlite.py").wait(WAIT_TIMEOUT_S) == 2
+    assert consume("crashing").wait(WAIT_TIMEOUT_S) == 2
     assert written()
     write(cluster, "orders_to_sqlite.py")
-    consumer = cluster.python("consumer", "orders_to_sqlite.py")
+    consumer = consume("consumer")
     order(expected[3:])
     wait_for(lambda: len(written()) >= len(expected), "all orders")
     assert written() == expected
@@ -203,9 +238,9 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     # The database outlives the cluster, and must not take the orders of a recreated one for duplicates.
     for process in (consumer, *shops):
         process.close()
-    shutil.rmtree(cluster.directory / "orders")
-    shops = [cluster.python(f"new-{peer}", "orders_to_sqlite.py", peer) for peer in PEERS]
-    cluster.python("new-consumer", "orders_to_sqlite.py")
+    shutil.rmtree(cluster.directory / "cluster/data")
+    shops = [start(cluster, peer, "orders_to_sqlite.py", "accept", name=f"new-{peer}") for peer in PEERS]
+    consume("new-consumer")
     later = [f"second order {number}" for number in range(6)]
     order(later)
     wait_for(lambda: written() == expected + later, "the orders of the recreated cluster")
@@ -213,7 +248,7 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
 
 @pytest.mark.parametrize("name", ["counter.py", "visits_pysyncobj.py", "visits.py"])
 def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
-    write(cluster, name, ("sleep(1)", "sleep(0.1)"))
+    cluster.write(name, source_of(name, ("sleep(1)", "sleep(0.1)")))
     for peer in PEERS:
         cluster.python(peer, name, peer)
 
@@ -229,11 +264,10 @@ def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
 
 def test_copy_from_etcd(cluster: ScriptCluster) -> None:
     """The input is what etcdctl 3.5 prints after `put color red` and `put empty ""`, plus a binary and a leased key."""
-    write(cluster, "copy_from_etcd.py", ("name of the cluster", SECRET))
-    with EmbeddedCluster(cluster.directory) as embedded:
-        embedded.urls = cluster.peers
-        peer, store = embedded.start(KeyValue)
-        process = cluster.python("copy", "copy_from_etcd.py")
+    assert run_command("init", cluster.directory / "cluster", cluster.peers["a"]).returncode == 0
+    store = KeyValue()
+    with Peer.from_config(cluster.directory / CONFIG, store, id="a", timeout=WAIT_TIMEOUT_S) as peer:
+        process = cluster.python("copy", str(ROOT / "examples" / "copy_from_etcd.py"), ZMQRAFT_CONFIG=CONFIG)
         process.send(
             '{"header":{"cluster_id":1,"member_id":1,"revision":3,"raft_term":2},"kvs":[{"key":"Y29sb3I=",'
             '"create_revision":2,"mod_revision":2,"version":1,"value":"cmVk"},{"key":"ZW1wdHk=","create_revision":3,'
