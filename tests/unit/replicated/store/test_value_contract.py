@@ -21,7 +21,7 @@ from zmqraft.replicated.caller.calls import Callee
 from zmqraft.replicated.messages import decode_result
 from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.owner import code_digest
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.codec import Codec, origins
 from zmqraft.replicated.store.records import Store
 
 WITH_DICT = ["dataclass", "attrs", "model"]
@@ -407,6 +407,8 @@ def cards_after(source: str, kind: str = "dataclass", count: int = 2) -> dict[st
         ("old = t[1]; t[1] = Ticket('eve', 1); t[2]; t[2] = new(old, seat=2)", "table 1"),
         ("q.append(t[1]); t[1] = Ticket('eve', 1)", "eve"),
         ("old = t[1]; t[1] = Ticket('eve', 1); q.append(old)", "eve"),
+        ("q.append(new(self.plain, seat=9)); self.plain = Ticket('eve', 5)", "eve"),
+        ("t[3] = new(t[1], seat=3); t[1] = Ticket('eve', 1)", "eve"),
         ("self.table = Table({1: Ticket('eve', t[1].seat)})", "eve"),
         ("q[0], q[1] = new(q[1]), new(q[0])", "queue 1"),
         ("self.plain; self.plain = new(t[2])", "table 2"),
@@ -425,6 +427,33 @@ def test_new_instance_does_not_get_the_unknown_field_of_another(source: str, use
 def test_loop_that_replaces_every_item_keeps_their_unknown_fields(items: str, seat: str) -> None:
     cards = cards_after(f"for key, each in {items}: t[key] = new(each, seat={seat})", count=300)
     assert list(cards.values()) == list(cards)
+
+
+def test_replacement_keeps_its_unknown_field_beside_an_archived_copy() -> None:
+    cards = cards_after("q.appendleft(new(self.plain, seat=9)); self.plain = new(self.plain, seat=5)")
+    assert cards["plain"] == "plain"
+
+
+def test_scan_compares_no_instances(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Indexing each instance as it is read would make a scan of a large table exceed the command timeout."""
+    monkeypatch.delattr(origins, "_traits")
+    assert cards_after("t[1] = new(t[1], seat=sum(each.seat for each in t.values()))")["table 1"] == "table 1"
+
+
+def test_scan_tracks_no_instances_of_an_unchanged_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = (make_class("dataclass", "Ticket", user=REQUIRED, **more) for more in ({}, {"card": ""}))
+    seat = make_class("dataclass", "Seat", number=REQUIRED)
+
+    def fill(self: Any, _: Any) -> None:
+        self.plain = new(user="ada")
+        self.table[1] = seat(number=1)
+
+    def scan(self: Any, _: Any) -> None:
+        self.table[2] = sum(each.number for each in self.table.values())
+
+    store = run(fill, Store({}), new, seat)
+    monkeypatch.delattr(origins.Origins, "add")
+    assert read(run(scan, store, old, seat), new, seat).table[2] == 1
 
 
 def test_loop_that_changes_all_known_fields_keeps_the_unknown_ones() -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from itertools import chain, takewhile
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.registry import UnknownFields
@@ -22,7 +24,6 @@ class Read(NamedTuple):
     shape: Shape
     parts: list[Any]
     unknown: UnknownFields | None
-    traits: frozenset[Any]
     #: Its position in the order of reading.
     number: int
 
@@ -47,34 +48,65 @@ def _is_shared(part: Any) -> bool:
     return part is None or isinstance(part, Enum)
 
 
+def distinctive_ids(parts: list[Any]) -> set[int]:
+    """Return the ids of the values that show where an instance stems from.
+
+    `dataclasses.replace` passes on the very objects in the other fields, and each read has decoded its own.
+    """
+    return {id(each) for each in parts if not _is_shared(each)}
+
+
+class _Index:
+    """Reads by key, in the order of reading. Most commands never look one up, so the keys are computed only then."""
+
+    def __init__(self, keys_of: Callable[[Read], Iterable[Any]]) -> None:
+        self._keys_of = keys_of
+        self._groups: defaultdict[Any, list[Read]] = defaultdict(list)
+        #: The reads that are in no group yet, by number.
+        self.pending: dict[int, Read] = {}
+
+    def group(self, key: Any) -> Sequence[Read]:
+        for read in self.pending.values():
+            for each in self._keys_of(read):
+                self._groups[each].append(read)
+        self.pending.clear()
+        return self._groups.get(key, ())
+
+    def discard(self, read: Read) -> None:
+        if self.pending.pop(read.number, None) is not None:
+            return
+        for key in self._keys_of(read):
+            group = self._groups[key]
+            position = bisect_left(group, read.number, key=attrgetter("number"))
+            # The command may have changed the hash of a mutable value.
+            if position < len(group) and group[position] is read:
+                del group[position]
+            if not group:
+                del self._groups[key]
+
+
 class Origins:
     """The instances that one transaction has read, indexed by the values of their known fields."""
-
-    __slots__ = ("_by_part", "_by_trait", "_count", "reads")
 
     def __init__(self) -> None:
         #: By the id of the instance.
         self.reads: dict[int, Read] = {}
         self._count = 0
-        #: The ids of the instances, by trait, and by the class and the id of the value of a field.
-        self._by_trait: defaultdict[Any, dict[int, None]] = defaultdict(dict)
-        self._by_part: defaultdict[Any, dict[int, None]] = defaultdict(dict)
+        self._by_trait = _Index(lambda read: _traits(read.shape, read.parts))
+        self._by_part = _Index(lambda read: distinctive_ids(read.parts))
 
-    def add(self, value: Any, shape: Shape, unknown: UnknownFields | None) -> None:
+    def add(self, value: Any, shape: Shape, parts: list[Any], unknown: UnknownFields | None) -> None:
         if id(value) in self.reads:
             return
-        parts = shape.values_of(value)
-        read = self.reads[id(value)] = Read(value, shape, parts, unknown, _traits(shape, parts), self._count)
+        read = self.reads[id(value)] = Read(value, shape, parts, unknown, self._count)
+        self._by_trait.pending[read.number] = read
+        self._by_part.pending[read.number] = read
         self._count += 1
-        for index, key in self._entries(read):
-            index[key][id(value)] = None
 
     def discard(self, value: Any) -> None:
         if (read := self.reads.pop(id(value), None)) is not None:
-            for index, key in self._entries(read):
-                index[key].pop(id(value), None)
-                if not index[key]:
-                    del index[key]
+            self._by_trait.discard(read)
+            self._by_part.discard(read)
 
     def is_origin(self, read: Read, value: Any, *, is_in_turn: bool) -> bool:
         """Return whether ``value`` fits ``read`` better than any instance with other unknown fields.
@@ -84,24 +116,19 @@ class Origins:
         """
         shape = read.shape
         parts = shape.values_of(value)
-        # `dataclasses.replace` passes on the very objects in the other fields, and each read has decoded its own.
-        donors = [self._by_part[key] for part in parts if (key := (shape.cls, id(part))) in self._by_part]
-        if donors and all(len(each) == 1 and id(read.value) in each for each in donors):
+        donors = [each for part in parts for each in self._by_part.group(id(part)) if each.shape is shape]
+        if donors and all(each is read for each in donors):
             return True
         traits = _traits(shape, parts)
         is_in_turn = is_in_turn and not donors
-        score = len(traits & read.traits) + is_in_turn
+        score = len(traits & _traits(shape, read.parts)) + is_in_turn
         # An instance that has as many of the traits cannot be missing from all of these groups.
-        groups = sorted((self._by_trait.get(each, {}) for each in traits), key=len)[: len(traits) - score + 1]
-        rivals: Iterable[Iterable[Read]] = (map(self.reads.__getitem__, group) for group in groups)
+        groups = sorted(map(self._by_trait.group, traits), key=len)[: len(traits) - score + 1]
+        rivals: Iterable[Iterable[Read]] = groups
         if is_in_turn:
-            rivals = (takewhile(lambda rival: rival.number < read.number, group) for group in rivals)
+            rivals = (takewhile(lambda rival: rival.number < read.number, group) for group in groups)
         for count, rival in enumerate(chain.from_iterable(rivals)):
             differs = (rival.unknown and rival.unknown.fields) != (read.unknown and read.unknown.fields)
-            if count >= _RIVALS_MAX or (differs and len(traits & rival.traits) >= score):
+            if count >= _RIVALS_MAX or (differs and len(traits & _traits(shape, rival.parts)) >= score):
                 return False
         return True
-
-    def _entries(self, read: Read) -> list[tuple[Any, Any]]:
-        entries: list[tuple[Any, Any]] = [(self._by_trait, each) for each in read.traits]
-        return entries + [(self._by_part, (read.shape.cls, id(each))) for each in read.parts if not _is_shared(each)]

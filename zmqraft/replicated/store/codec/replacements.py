@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.frozen import is_read_only
 from zmqraft.replicated.store.codec.kinds import RefusedError
-from zmqraft.replicated.store.codec.origins import Origins, Read
+from zmqraft.replicated.store.codec.origins import Origins, Read, distinctive_ids
 from zmqraft.replicated.store.codec.shapes import Shape
 from zmqraft.replicated.store.objects import running
 
@@ -34,12 +35,14 @@ class _Original(NamedTuple):
 
 
 class Replacements:
-    """The values with unknown fields that one transaction has read. ``scope`` is its `Scope`."""
+    """The values with unknown fields that one transaction has read. ``scope`` is its `Scope`.
 
-    __slots__ = ("_completed", "_kept", "_latest", "_mingled", "_originals", "_origins", "_rows", "_scope", "_turns")
+    A command may scan a large table, so noting a read must be cheap. Instances are compared only when one is replaced.
+    """
 
-    def __init__(self, scope: Any) -> None:
+    def __init__(self, scope: Any, mixed_classes: tuple[bytes, ...]) -> None:
         self._scope = scope
+        self._mixed_classes = mixed_classes
         #: By path, and then by key, which is None for an attribute.
         self._originals: dict[str, dict[bytes | None, _Original]] = {}
         #: The paths of the tables whose items are tuples that begin with the value.
@@ -52,21 +55,31 @@ class Replacements:
         self._mingled: set[type] = set()
         #: By path and key: what had replaced an item when the command read the next one.
         self._turns: dict[tuple[str, bytes | None], Any] = {}
-        #: The ids of the `UnknownFields` that the command stores with their own instances, once it has ended.
-        self._kept: set[int] | None = None
         #: By the id of an instance: that instance, and the copy that was stored instead.
         self._completed: dict[int, tuple[Any, Any]] = {}
 
-    def note_read(self, path: str, key: bytes | None, value: Any) -> None:
-        """Note the value of an attribute or item, before the command can change it."""
-        self.note_seen(path, key, value)
+    def note_read(self, path: str, key: bytes | None, data: bytes, value: Any) -> None:
+        """Note the record and the value of an attribute or item, before the command can change it."""
+        if self._is_mixed(data):
+            self._note_original(path, key, value)
+
+    def note_read_only(self, path: str, data: bytes, value: Any) -> None:
+        """Note a read-only value, which the command may build a new one from."""
+        if self._is_mixed(data):
+            self._note_origins(path, None, value)
+
+    def _is_mixed(self, data: bytes) -> bool:
+        """Return whether a record may have unknown fields. An encoded instance contains the name of its class."""
+        return any(map(data.__contains__, self._mixed_classes))
+
+    def _note_original(self, path: str, key: bytes | None, value: Any) -> None:
+        self._note_origins(path, key, value)
         if original := self._original(value):
             self._originals.setdefault(path, {})[key] = original
 
-    def note_seen(self, path: str, key: bytes | None, value: Any) -> None:
-        """Note a value that the command may build a new one from. A read-only copy has no ``key``."""
-        for each, shape in self._instances([value]):
-            self._origins.add(each, shape, self._scope.carried_by(each))
+    def _note_origins(self, path: str, key: bytes | None, value: Any) -> None:
+        for each, shape, parts in self._instances([value]):
+            self._origins.add(each, shape, parts, self._scope.carried_by(each))
             if shape.cls in self._latest and shape.cls not in self._mingled:
                 old_path, old_key, old = self._latest[shape.cls]
                 transaction: Any = running.source
@@ -81,7 +94,7 @@ class Replacements:
         """Like `note_read`, for an item that is stored as a tuple that begins with ``value``."""
         self._rows.add(path)
         if key not in self._originals.get(path, ()):
-            self.note_read(path, key, value)
+            self._note_original(path, key, value)
 
     def forget(self, path: str, key: bytes | None = None) -> None:
         """Let an item inherit nothing, or without a ``key``, an attribute and all its items."""
@@ -92,7 +105,7 @@ class Replacements:
 
     def release(self, value: Any) -> None:
         """Free a value that `Table.migrate` has read or stored."""
-        for each, _ in self._instances([value]):
+        for each, _, _ in self._instances([value]):
             self._origins.discard(each)
             self._completed.pop(id(each), None)
 
@@ -109,8 +122,8 @@ class Replacements:
         _, stored = self._completed.get(id(result), (None, result))
         return stored
 
-    def _instances(self, values: Iterable[Any]) -> Iterator[tuple[Any, Shape]]:
-        """Yield the instances in some values, which may have cycles."""
+    def _instances(self, values: Iterable[Any]) -> Iterator[tuple[Any, Shape, list[Any]]]:
+        """Yield the instances in some values, which may have cycles, with their shapes and field values."""
         pending = [*values]
         visited: dict[int, Any] = {}
         while pending:
@@ -119,8 +132,9 @@ class Replacements:
                 continue
             visited[id(value)] = value
             if (shape := self._scope.shape_of(value)) is not None:
-                yield value, shape
-                pending += shape.values_of(value)
+                parts = shape.values_of(value)
+                yield value, shape, parts
+                pending += parts
             elif isinstance(value, dict):
                 pending += (*value, *value.values())
             elif issubclass(type(value), (list, tuple, set, frozenset, deque)):
@@ -132,13 +146,27 @@ class Replacements:
             return False
         transaction: Any = running.source
         # `Table.migrate` stores each value before the command ends, and says itself that it converts them in place.
-        if not transaction.is_migrating:
-            if self._kept is None:
-                instances = self._instances(transaction.values_to_store())
-                self._kept = {id(self._scope.carried_by(each)) for each, _ in instances}
-            if id(read.unknown) in self._kept:
-                return False
+        if not transaction.is_migrating and self._is_kept_elsewhere(read, value):
+            return False
         return self._origins.is_origin(read, value, is_in_turn=is_in_turn and read.shape.cls not in self._mingled)
+
+    def _is_kept_elsewhere(self, read: Read, value: Any) -> bool:
+        """Return whether the command stores an instance itself, or an edited version other than ``value``."""
+        if id(read.unknown) in self._stored_ids:
+            return True
+        own_ids = distinctive_ids(read.parts)
+        return own_ids.isdisjoint(map(id, read.shape.values_of(value))) and not own_ids.isdisjoint(self._stored_ids)
+
+    @cached_property
+    def _stored_ids(self) -> set[int]:
+        """The ids of the `UnknownFields` and the fields' values of the instances that the command stores at its end."""
+        transaction: Any = running.source
+        ids = set()
+        for each, _, parts in self._instances(transaction.values_to_store()):
+            ids.add(id(self._scope.carried_by(each)))
+            if id(each) not in self._origins.reads:
+                ids.update(map(id, parts))
+        return ids
 
     def _original(self, value: Any) -> _Original | None:
         if (read := self._origins.reads.get(id(value))) is None:
@@ -151,6 +179,8 @@ class Replacements:
 
     def _inherit(self, value: Any, original: _Original, *, is_in_turn: bool) -> Any:
         shape = original.read.shape
+        if value is original.read.value and not original.children:
+            return value
         if type(value) is not shape.cls or (shape.keeps_type and is_read_only(value)):
             return value
         own = self._scope.carried_by(value)
