@@ -14,6 +14,7 @@ from typing import Any
 import attrs
 import pydantic
 import pytest
+from django.utils.functional import cached_property as django_cached_property
 
 from support.virtual.executors import Leader, view_of
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
@@ -204,6 +205,16 @@ def test_copy_of_a_read_only_subclass_validates_assignments(cls: Any) -> None:
 def test_command_cannot_change_a_subclass_in_a_key_value(cls: Any) -> None:
     with pytest.raises(TypeError, match="read-only"):
         run(lambda self, _: setattr(self.keys["key"], "fee", 3), stored(cls(amount=10, fee=2)), cls)
+
+
+def test_subclass_can_cache_values_in_its_dict() -> None:
+    def by_hand(self: Any) -> int:
+        return vars(self).setdefault("_total", self.amount + self.fee)
+
+    namespace = {"by_hand": by_hand, "by_django": django_cached_property(lambda self: self.amount + self.fee)}
+    cls = dataclasses.make_dataclass("Refund", ["fee"], bases=(Charge,), namespace=namespace)
+    refund = read(stored(cls(10, 2), cls), cls).plain
+    assert (refund.by_django, refund.by_hand()) == (12, 12)
 
 
 def test_reading_a_subclass_leaves_the_digest_of_the_code() -> None:

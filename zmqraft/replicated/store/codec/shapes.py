@@ -128,7 +128,7 @@ class Shape(Kind):
 
     @cached_property
     def _frozen_vars_class(self) -> type:
-        return read_only_vars_class(self.cls, _cached_properties(self.cls))
+        return read_only_vars_class(_cached_properties(self.cls))
 
     def values_of(self, value: Any) -> list[Any]:
         """Return the values of the fields of an instance, with `UNSET` for a missing one."""
