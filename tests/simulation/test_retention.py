@@ -331,12 +331,28 @@ def test_replay_without_a_waiting_snapshot_captures_after_the_guards_check(step:
         assert service.snapshot_files() == ["snap"]
 
 
-def test_replay_pauses_within_a_batch_for_a_generator_over_the_live_state() -> None:
-    class Streaming(Total):
-        def snapshot(self) -> Any:
-            yield b""
-            yield super().snapshot()
+class Streaming(Total):
+    def snapshot(self) -> Any:
+        yield b""
+        yield super().snapshot()
 
+
+def test_paused_replay_does_not_wait_for_a_request_that_waits_for_it() -> None:
+    service = Service(Streaming)
+    service.write(1)
+    host = service.peer.host
+    # The state machine reaches a planned capture that another snapshot has overtaken, so no request waits for it.
+    host.compactor.policy.capture_index = service.compact(force=True)
+    host.submit(partial(host.applier.capture, host.compactor.on_replayed))
+    future = host.compactor.request(force=True, install=False)
+    host.compactor.tick(host.now())
+    service.run(5.0)
+    assert future.result(0) == 2
+    service.write(1)
+    assert service.peer.machine.total == 2
+
+
+def test_replay_pauses_within_a_batch_for_a_generator_over_the_live_state() -> None:
     service = Service(keep_bytes=10 * SIZE)
     service.write(19)
     service.kill("1")
