@@ -11,10 +11,10 @@ if `Origins` has any doubt.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from zmqraft.replicated.store.codec.frozen import is_read_only
 from zmqraft.replicated.store.codec.kinds import RefusedError
@@ -24,14 +24,6 @@ from zmqraft.replicated.store.objects import running
 
 #: The most common types of fields. Skipping them saves a call for each.
 _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
-
-
-class _Original(NamedTuple):
-    """What a replacement inherits from an instance. The command may change the instance itself."""
-
-    read: Read
-    #: The same for the values of its fields, by position, if they have anything to inherit.
-    children: dict[int, _Original]
 
 
 class Replacements:
@@ -44,7 +36,7 @@ class Replacements:
         self._scope = scope
         self._mixed_classes = mixed_classes
         #: By path, and then by key, which is None for an attribute.
-        self._originals: dict[str, dict[bytes | None, _Original]] = {}
+        self._originals: defaultdict[str, dict[bytes | None, Read]] = defaultdict(dict)
         #: The paths of the tables whose items are tuples that begin with the value.
         self._rows: set[str] = set()
         #: The instances that were read. One that is moved to another place inherits nothing there.
@@ -74,8 +66,8 @@ class Replacements:
 
     def _note_original(self, path: str, key: bytes | None, value: Any) -> None:
         self._note_origins(path, key, value)
-        if original := self._original(value):
-            self._originals.setdefault(path, {})[key] = original
+        if (read := self._origins.reads.get(id(value))) is not None:
+            self._originals[path][key] = read
 
     def _note_origins(self, path: str, key: bytes | None, value: Any) -> None:
         for each, shape, parts in self._instances([value]):
@@ -134,7 +126,8 @@ class Replacements:
             if (shape := self._scope.shape_of(value)) is not None:
                 parts = shape.values_of(value)
                 yield value, shape, parts
-                pending += parts
+                if not _SCALARS.issuperset(map(type, parts)):
+                    pending += parts
             elif isinstance(value, dict):
                 pending += (*value, *value.values())
             elif issubclass(type(value), (list, tuple, set, frozenset, deque)):
@@ -168,32 +161,27 @@ class Replacements:
                 ids.update(map(id, parts))
         return ids
 
-    def _original(self, value: Any) -> _Original | None:
-        if (read := self._origins.reads.get(id(value))) is None:
-            return None
-        children = {}
-        for position, each in enumerate(read.parts):
-            if type(each) not in _SCALARS and (child := self._original(each)):
-                children[position] = child
-        return _Original(read, children) if read.unknown or children else None
-
-    def _inherit(self, value: Any, original: _Original, *, is_in_turn: bool) -> Any:
-        shape = original.read.shape
-        if value is original.read.value and not original.children:
+    def _inherit(self, value: Any, original: Read, *, is_in_turn: bool) -> Any:
+        shape = original.shape
+        reads = self._origins.reads
+        is_flat = reads.keys().isdisjoint(map(id, original.parts))
+        if is_flat and value is original.value:
             return value
         if type(value) is not shape.cls or (shape.keeps_type and is_read_only(value)):
             return value
         own = self._scope.carried_by(value)
-        inherits = not own and self._is_successor(value, original.read, is_in_turn=is_in_turn)
-        unknown = original.read.unknown if inherits else own
-        if unknown is own and not original.children:
+        inherits = not own and self._is_successor(value, original, is_in_turn=is_in_turn)
+        unknown = original.unknown if inherits else own
+        if unknown is own and is_flat:
             return value
         try:
             parts = list(shape.split(value))
         except RefusedError:
             return value  # Encoding it raises the error, with the path.
         is_changed = unknown is not own
-        for position, child in original.children.items():
+        for position, old_part in enumerate(original.parts):
+            if (child := reads.get(id(old_part))) is None:
+                continue
             part = self._inherit(parts[position], child, is_in_turn=is_in_turn)
             is_changed |= part is not parts[position]
             parts[position] = part

@@ -132,7 +132,7 @@ class Shape(Kind):
 
     def values_of(self, value: Any) -> list[Any]:
         """Return the values of the fields of an instance, with `UNSET` for a missing one."""
-        return [self._get(value, name) for name in self.names]
+        return [getattr(value, name, UNSET) for name in self.names]
 
     def split(self, value: Any) -> Sequence[Any]:
         if self._descriptors:
@@ -163,9 +163,6 @@ class Shape(Kind):
     def _parts(self, value: Any) -> list[Any]:
         """Like `split`, but without its checks, since an upgrade may copy an instance before it sets all fields."""
         return self.values_of(value)
-
-    def _get(self, value: Any, name: str) -> Any:
-        return getattr(value, name, UNSET)
 
     def _is_cache(self, name: str) -> bool:
         return name in _NOT_FIELDS or isinstance(getattr(self.cls, name, None), cached_property)
@@ -245,8 +242,9 @@ class ModelShape(Shape):
                 object.__setattr__(value, name, freeze(getattr(value, name)))
         return value
 
-    def _get(self, value: Any, name: str) -> Any:
-        return vars(value).get(name, UNSET)  # getattr would warn about deprecated fields
+    def values_of(self, value: Any) -> list[Any]:
+        fields = vars(value)  # getattr would warn about deprecated fields
+        return [fields.get(name, UNSET) for name in self.names]
 
     def _build(self, cls: Any, parts: list[Any]) -> Any:
         self._check_count(parts)
