@@ -445,6 +445,27 @@ def test_replacement_keeps_its_unknown_field_beside_an_archived_copy() -> None:
     assert cards["plain"] == "plain"
 
 
+@pytest.mark.parametrize(
+    ("source", "card"),
+    [
+        ("t[1] = new(t[1], seat=5000); self.plain = Audit(1000)", "card"),
+        ("seat = t[1].seat; t[1] = new(t[1], seat=5000); self.plain = Audit(seat)", "card"),
+        ("t[2] = new(t[1], seat=2); t[1] = Ticket(99, 1000)", ""),
+        ("t[2] = new(t[1], user=8); t[1] = Ticket(7, 1)", ""),
+    ],
+)
+def test_only_a_further_instance_of_the_class_casts_doubt_on_a_replacement(source: str, card: str) -> None:
+    old = make_class("dataclass", "Ticket", user=REQUIRED, seat=REQUIRED)
+    new = make_class("dataclass", "Ticket", user=REQUIRED, seat=REQUIRED, card="")
+    audit = make_class("dataclass", "Audit", seat=REQUIRED)
+
+    def edit(self: Any, _: Any) -> None:
+        exec(source, {"self": self, "t": self.table, "new": replaced, "Ticket": old, "Audit": audit})
+
+    store = run(lambda self, _: self.table.update({1: new(7, 1000, "card")}), Store({}), new, audit)
+    assert read(run(edit, store, old, audit), new, audit).table[1].card == card
+
+
 def test_scan_compares_no_instances(monkeypatch: pytest.MonkeyPatch) -> None:
     """Indexing each instance as it is read would make a scan of a large table exceed the command timeout."""
     monkeypatch.delattr(origins, "_traits")

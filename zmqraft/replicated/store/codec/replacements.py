@@ -11,10 +11,10 @@ if `Origins` has any doubt.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmqraft.replicated.store.codec.frozen import is_read_only
 from zmqraft.replicated.store.codec.kinds import RefusedError
@@ -24,6 +24,15 @@ from zmqraft.replicated.store.objects import running
 
 #: The most common types of fields. Skipping them saves a call for each.
 _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
+
+
+class _Stored(NamedTuple):
+    """What a command stores once it has ended."""
+
+    #: The ids of the `UnknownFields` that it stores with their own instances.
+    unknown_ids: set[int]
+    #: The classes of which it stores more instances than it has read.
+    multiplied: set[Shape]
 
 
 class Replacements:
@@ -144,22 +153,19 @@ class Replacements:
         return self._origins.is_origin(read, value, is_in_turn=is_in_turn and read.shape.cls not in self._mingled)
 
     def _is_kept_elsewhere(self, read: Read, value: Any) -> bool:
-        """Return whether the command stores an instance itself, or an edited version other than ``value``."""
-        if id(read.unknown) in self._stored_ids:
+        """Return whether the command stores an instance itself, or may store an edited version other than ``value``."""
+        if id(read.unknown) in self._stored.unknown_ids:
             return True
-        own_ids = distinctive_ids(read.parts)
-        return own_ids.isdisjoint(map(id, read.shape.values_of(value))) and not own_ids.isdisjoint(self._stored_ids)
+        has_own_part = not distinctive_ids(read.parts).isdisjoint(map(id, read.shape.values_of(value)))
+        return read.shape in self._stored.multiplied and not has_own_part
 
     @cached_property
-    def _stored_ids(self) -> set[int]:
-        """The ids of the `UnknownFields` and the fields' values of the instances that the command stores at its end."""
+    def _stored(self) -> _Stored:
         transaction: Any = running.source
-        ids = set()
-        for each, _, parts in self._instances(transaction.values_to_store()):
-            ids.add(id(self._scope.carried_by(each)))
-            if id(each) not in self._origins.reads:
-                ids.update(map(id, parts))
-        return ids
+        instances = [(each, shape) for each, shape, _ in self._instances(transaction.values_to_store())]
+        stored_counts = Counter(shape for _, shape in instances)
+        read_counts = Counter(read.shape for read in self._origins.reads.values())
+        return _Stored({id(self._scope.carried_by(each)) for each, _ in instances}, {*(stored_counts - read_counts)})
 
     def _inherit(self, value: Any, original: Read, *, is_in_turn: bool) -> Any:
         shape = original.shape
