@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import array
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -47,6 +49,15 @@ def test_small_async_chunks_share_a_trip_to_the_event_loop(first: bytes | None) 
 
     assert read_async(chunks) == (b"".join(rows), first is not None)
     assert 1 < len(tasks) < len(rows) / 10
+
+
+def test_async_generator_may_reuse_any_buffer() -> None:
+    async def chunks() -> AsyncIterator[Any]:
+        buffer = array.array("B", [0])
+        for buffer[0] in range(5):
+            yield buffer
+
+    assert read_async(chunks) == (bytes(range(5)), True)
 
 
 def test_event_loop_runs_between_empty_async_chunks() -> None:
