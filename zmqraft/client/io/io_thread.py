@@ -10,6 +10,7 @@ bytecodes. The handler may raise KeyboardInterrupt there, or use the client whil
 from __future__ import annotations
 
 import _socket
+import _thread
 import contextlib
 import math
 import os
@@ -19,8 +20,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, InvalidStateError
-from operator import attrgetter
+from concurrent.futures import Future
+from concurrent.futures._base import FINISHED, PENDING, RUNNING
 from typing import Any, TypeVar
 
 import zmq
@@ -49,20 +50,27 @@ logger = get_logger("zmqraft.client")
 _POLL_MAX_S = 3600.0
 #: How long the I/O thread waits at most for woken callers to resume, in seconds. See `IoThread._await_released`.
 _RESUME_TIMEOUT_S = 0.005
+#: The states of a `Future` that is not done.
+_UNDONE_STATES = (PENDING, RUNNING)
 
 _T = TypeVar("_T")
 
 
-def complete(future: Future[Any], result: Any = None, error: BaseException | None = None) -> None:
+def complete(future: RequestFuture[Any], result: Any = None, error: BaseException | None = None) -> None:
     """Give a future its outcome, unless it is done or cancelled."""
-    # This calls the methods of `Future` itself, because `RequestFuture` overrides them to call this function.
-    try:
-        if error is None:
-            Future.set_result(future, result)
-        else:
-            Future.set_exception(future, error)
-    except InvalidStateError:  # `contextlib.suppress` would add three Python calls to each request.
-        return
+    with future._condition:
+        if future._state not in _UNDONE_STATES:
+            return
+        # The state comes last, because `RequestFuture.result` reads it without the lock.
+        future._result = result
+        future._exception = error
+        future._state = FINISHED
+        for waiter in future._waiters:
+            if error is None:
+                waiter.add_result(future)
+            else:
+                waiter.add_exception(future)
+    future._invoke_callbacks()
 
 
 def result_or_cancel(future: Future[_T]) -> _T:
@@ -91,49 +99,88 @@ def _check_handler_wait(call: RequestFutureBase, waited: float) -> None:
         )
 
 
-class _InterruptSafeCondition(threading.Condition):
-    """A condition whose ``with`` statement calls the lock's C methods directly.
+class _StateLock(_thread.RLock):  # type: ignore[misc]
+    """Stands in for the condition of a `Future`. A `RequestFuture` never waits on it.
 
-    `threading.Condition` wraps them in Python functions, and a KeyboardInterrupt in those leaves the lock held.
+    `threading.Condition` is slow, and a KeyboardInterrupt in its Python methods leaves its lock held. The I/O thread
+    would then block forever when it sets the result.
     """
 
-    __enter__: Any = property(attrgetter("_lock.__enter__"))
-    __exit__: Any = property(attrgetter("_lock.__exit__"))
+    __slots__ = ()
+
+    def notify_all(self) -> None:
+        """Do nothing, because nobody waits."""
 
 
 class RequestFuture(RequestFutureBase, Future[_T]):
-    """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
+    """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it.
 
-    #: An optional check before each wait. It raises if the calling thread would deadlock by waiting for this future.
-    guard: Callable[[], None] | None = None
+    A plain `Future` costs more than the rest of an update. So this class relies on the private attributes of its base,
+    which tests/unit/client/test_futures.py compares with those of the running Python.
 
-    def __init__(self) -> None:
-        super().__init__()
-        # If a caller left this lock held, the I/O thread would block forever when it sets the result.
-        # Changing its class is cheaper than creating a second condition for each call.
-        self._condition.__class__ = _InterruptSafeCondition
-        self._is_done = False
-        # Held until the future is done. `result` waits by acquiring it.
-        self._pending = threading.Lock()
-        self._pending.acquire()
-        self.add_done_callback(RequestFuture._on_done)
+    Args:
+        guard: A check before each wait. It raises if the calling thread would deadlock by waiting for this future.
+    """
 
-    def _on_done(self: Any) -> None:
-        if self.cancelled():
+    def __init__(self, guard: Callable[[], None] | None = None) -> None:
+        # This replaces `Future.__init__`, which spends most of its time on creating a condition.
+        self._condition = _StateLock()  # type: ignore[assignment]
+        self._state = PENDING
+        self._result = None
+        self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Callable[[Future[_T]], object]] = []
+        # An attribute that is first assigned later can make CPython allocate a dict for each future.
+        self.owner = None
+        self.own_id = None
+        self.guard = guard
+        # Held from the first wait until the future is done. Most futures are done before anyone waits for them.
+        self._pending: threading.Lock | None = None
+
+    def _invoke_callbacks(self) -> None:
+        """Wake the threads that wait, and run the callbacks. `Future` calls this once, when it is done."""
+        if self._state != FINISHED:
             self.set_running_or_notify_cancel()  # Only this call wakes `concurrent.futures.wait`.
             self.cancel_request()
-        self._is_done = True
-        self._pending.release()
+        if self._pending is not None:
+            self._pending.release()
+        if self._done_callbacks:
+            super()._invoke_callbacks()  # type: ignore[misc]
+
+    def result(self, timeout: float | None = None) -> _T:
+        if self._state == FINISHED and self._exception is None:
+            return self._result  # type: ignore[return-value]
+        self._wait(timeout)
+        return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._check_guard(timeout)
-        return super().exception(timeout)
+        self._wait(timeout)
+        return super().exception()
 
-    def _check_guard(self, timeout: float | None) -> None:
-        if self.guard is None:
+    def _wait(self, timeout: float | None) -> None:
+        """Wait until the future is done. Raises TimeoutError."""
+        if self._state not in _UNDONE_STATES:
             return
-        would_block = timeout != 0 and not self.done()
-        if not would_block:
+        if timeout != 0:
+            self._check_guard()
+        lock = threading.Lock()
+        lock.acquire()
+        # The state changes under this lock, so either the loop sees that, or `_invoke_callbacks` sees `_pending`.
+        with self._condition:
+            pending = self._pending = self._pending or lock
+        started_at = time.monotonic()
+        limit = math.inf if timeout is None else timeout
+        while self._state in _UNDONE_STATES:
+            waited = time.monotonic() - started_at
+            has_time_left = waited < limit
+            if not has_time_left:
+                raise TimeoutError
+            _check_handler_wait(self, waited)
+            if pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
+                pending.release()  # Other threads may be waiting, too.
+
+    def _check_guard(self) -> None:
+        if self.guard is None:
             return
         try:
             self.guard()
@@ -141,23 +188,6 @@ class RequestFuture(RequestFutureBase, Future[_T]):
             attach_request_id(error, self.sent_request_id())
             error.add_note("Only the wait has failed. The call continues, so do not submit it again.")
             raise
-
-    def result(self, timeout: float | None = None) -> _T:
-        if self.guard is not None and not self._is_done:
-            self._check_guard(timeout)
-        # Wait on a plain lock, and not in `Future.result`, whose `Condition.wait` is not safe from KeyboardInterrupt.
-        started_at = time.monotonic()
-        limit = math.inf if timeout is None else timeout
-        while not self._is_done:
-            waited = time.monotonic() - started_at
-            has_time_left = waited < limit
-            if not has_time_left:
-                break
-            _check_handler_wait(self, waited)
-            if self._pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
-                self._pending.release()  # Other threads may be waiting, too.
-        # This returns the result, or raises the request's error or TimeoutError, without waiting.
-        return super().result(timeout=0)
 
     # The caller can cancel the future at any time, so an outcome may come too late.
     set_result = complete
@@ -344,9 +374,7 @@ class IoThread(Driver):
             )
 
     def new_future(self) -> RequestFuture[Any]:
-        future: RequestFuture[Any] = RequestFuture()
-        future.guard = self.check_can_wait
-        return future
+        return RequestFuture(self.check_can_wait)
 
     def new_signal(self) -> ThreadSignal:
         return ThreadSignal(self.check_can_wait)

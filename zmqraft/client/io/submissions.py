@@ -68,35 +68,22 @@ class Submitted(Protocol):
 class SubmittedFuture(RequestFuture[Any]):
     """The `Submitted` future of a blocking client or peer."""
 
-    number = UNTRACKED
-    is_retrieved = False
-    has_ended = False
-    _failure: BaseException | None = None
-
     def __init__(self, submissions: Submissions, guard: Callable[[], None] | None = None) -> None:
-        super().__init__()
+        RequestFuture.__init__(self, guard)
+        self.number = UNTRACKED
+        self.is_retrieved = False
+        self.has_ended = False
         self._submissions = submissions
-        self.guard = guard
 
     def peek_error(self) -> BaseException | None:
-        # `exception` would take the future's lock for each update.
-        return None if self._failure is None or self.cancelled() else self._failure
+        return self._exception
 
-    def result(self, timeout: float | None = None) -> Any:
-        try:
-            return super().result(timeout)
-        except BaseException as error:
-            if error is self.peek_error():  # Otherwise, only the wait has failed.
-                self._submissions.on_retrieve(self)
-            raise
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        error = super().exception(timeout)
+    def _wait(self, timeout: float | None) -> None:
+        # `result` and `exception` call this just before they hand out an error.
+        super()._wait(timeout)
         self._submissions.on_retrieve(self)
-        return error
 
     def set_result(self, result: Any = None, error: BaseException | None = None) -> None:
-        self._failure = error
         complete(self, result, error)
         # A callback of ours would end the block before the application's callbacks, which may retrieve the error.
         self._submissions.on_done(self)
