@@ -14,7 +14,7 @@ import zmq
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.keys import KeyRole
-from zmqraft.replicated.store.codec import Codec, layout
+from zmqraft.replicated.store.codec import Codec, Versioning, layout
 from zmqraft.replicated.store.records import EMPTY
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import Context
@@ -30,6 +30,10 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "ScopeBase": lambda module: module.ScopeBase(Codec([]), False),
     "Items": lambda module: module.Items(EMPTY),
     "TransactionBase": lambda module: module.TransactionBase(Definition("App", {}, Codec([])), {}, Context()),
+    "ReaderBase": lambda module: module.ReaderBase(None, Definition("App", {}, Codec([])), None, Versioning(), (1, 1)),
+    "KeyDecoder": lambda module: module.KeyDecoder(None, {}),
+    "Pin": lambda module: module.Pin(module.ViewBase(None, (), None, None, None), False),
+    "ViewBase": lambda module: module.ViewBase(None, (), None, None, None),
     "RequestIndex": lambda module: module.RequestIndex(),
     "ReplyQueue": lambda module: module.ReplyQueue(),
     "WaitingUpdates": lambda module: module.WaitingUpdates(),
@@ -112,7 +116,7 @@ COPIES: dict[str, tuple[int, list[Any]]] = {
     "checksums": (3, []),
     "commit_loop": (8, [remote_peer, checksum_segment, EntryType, KeyRole]),
     "frames": (0, []),
-    "kernel": (9, []),
+    "kernel": (10, []),
     "log_index": (3, [EntryType]),
     "loop_io": (1, [zmq]),
     "packing": (25, [layout]),

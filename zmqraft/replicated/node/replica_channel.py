@@ -21,6 +21,7 @@ from zmqraft.replicated.caller.calls import Channel, ChannelDriver, check_not_in
 from zmqraft.replicated.caller.session import Routing
 from zmqraft.replicated.messages import Position
 from zmqraft.replicated.node.node import Node, Phase
+from zmqraft.replicated.store.kernel import current_pid
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 
@@ -167,12 +168,12 @@ class ReplicaChannel(Channel):
         return error
 
     def _store(self) -> Store:
-        if self._reader_id != os.getpid():
+        if self._reader_id != current_pid():
             self._check_readable()
         return self.node.replica.state.store
 
     def _stepwise_store(self) -> Store:
-        if self._reader_id != os.getpid():
+        if self._reader_id != current_pid():
             self._check_readable()
         if (store := self._shown) is None:
             with self._shown_lock:

@@ -23,11 +23,20 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.kernel import Items, simple_key
-from zmqraft.replicated.store.keys import KeyRange, decode_key, encode_key, key_range, lookup_key, prefix_range
+from zmqraft.replicated.store.kernel import Items, KeyDecoder, keys_of, simple_key
+from zmqraft.replicated.store.keys import (
+    FROM_INT,
+    KeyRange,
+    decode_key,
+    encode_key,
+    key_range,
+    lookup_key,
+    prefix_range,
+)
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
 _K = TypeVar("_K")
@@ -39,15 +48,7 @@ _MISSING: Final[Any] = object()
 #: of an exception are sent to the caller along with it.
 _AWAITED_QUEUES: Final = "_zmqraft_queues"
 _NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
-
-
-def keys_of(items: Items, *, reverse: bool = False) -> Iterator[bytes]:
-    """Iterate over the encoded keys. Like a dict, raise RuntimeError if keys are added or deleted meanwhile."""
-    space = items.space
-    for key in space.keys(reverse=reverse):
-        yield key
-        if items.space is not space:
-            raise RuntimeError(f"{items.path or 'the collection'} changed size during iteration")
+_KEYS: Final = KeyDecoder(decode_key, FROM_INT)
 
 
 def checked_range(items: Items, keys: KeyRange) -> KeyRange:
@@ -66,16 +67,10 @@ def stored_size(table: Table[Any, Any], key: Any) -> int:
     return len(encoded) + len(table._items.space.get(encoded) or b"")
 
 
-def _range(table: Table[Any, Any], keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
+def _range(items: Items, keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
-    items = table._items
-    space = items.space
-    for key, data in space.items(keys.start, keys.stop, reverse=reverse):
-        # After a key was added or deleted, the record from the old space may be outdated.
-        record = data if items.space is space else None
-        value = items.get(key, _MISSING, record)
-        if value is not _MISSING:
-            yield decode_key(key), value
+    start, stop, _ = checked_range(items, keys)
+    return _KEYS.pairs(items, start, stop, reverse)
 
 
 def _position_key(position: int) -> bytes:
@@ -130,10 +125,12 @@ class _ItemsView(ItemsView[_K, _V]):
     _mapping: Table[_K, _V]
 
     def __iter__(self) -> Iterator[tuple[_K, _V]]:
-        return zip(self._mapping, _ValuesView(self._mapping), strict=True)
+        items = self._mapping._items
+        return map(_KEYS.pair, repeat(items), keys_of(items))
 
     def __reversed__(self) -> Iterator[tuple[_K, _V]]:
-        return zip(reversed(self._mapping), reversed(_ValuesView(self._mapping)), strict=True)
+        items = self._mapping._items
+        return map(_KEYS.pair, repeat(items), keys_of(items, reverse=True))
 
 
 class Table(MutableMapping[_K, _V]):
@@ -183,10 +180,10 @@ class Table(MutableMapping[_K, _V]):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items))
+        return map(_KEYS.key, keys_of(self._items))
 
     def __reversed__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items, reverse=True))
+        return map(_KEYS.key, keys_of(self._items, reverse=True))
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())})"
@@ -287,7 +284,7 @@ class Table(MutableMapping[_K, _V]):
         Raises:
             TypeError: A bound is not a valid key, or Python could not compare it with every key of the table.
         """
-        return _range(self, checked_range(self._items, key_range(start, stop)), reverse)
+        return _range(self._items, key_range(start, stop), reverse)
 
     def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.
@@ -302,7 +299,7 @@ class Table(MutableMapping[_K, _V]):
         Raises:
             TypeError: As for `range`, except that None in a tuple may stand in for any type.
         """
-        return _range(self, checked_range(self._items, prefix_range(prefix)), reverse)
+        return _range(self._items, prefix_range(prefix), reverse)
 
     def keys_with_prefix(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[_K]:
         """Iterate over the keys that `prefix` would yield, without decoding their values.
@@ -315,7 +312,7 @@ class Table(MutableMapping[_K, _V]):
         """
         items = self._items
         start, stop, _ = checked_range(items, prefix_range(prefix))
-        return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
+        return (_KEYS.key(key) for key, _ in tree.items(items.space.records, start, stop) if key in items)
 
 
 class Queue(MutableSequence[_V]):

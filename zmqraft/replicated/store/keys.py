@@ -20,7 +20,6 @@ Enum members are not keys: a deploy can rename or renumber one, and a lookup wou
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum
 from numbers import Number
@@ -56,7 +55,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _NAIVE_EPOCH: Final = datetime(1970, 1, 1)
 _UTC_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 #: For each type that is stored as an int, by its tag: the function that converts the int back.
-_FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
+FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
     _INT: int,
     _UUID: lambda number: UUID(int=number),
     _DATE: date.fromordinal,
@@ -123,8 +122,10 @@ def lookup_key(key: object) -> bytes | None:
     Raises:
         TypeError: The key is unhashable, or has an enum member.
     """
-    with suppress(TypeError, ValueError):
+    try:
         return encode_key(key)
+    except (TypeError, ValueError):
+        pass
     hash(key)  # Raises TypeError for an unhashable key, as a dict does.
     _refuse_enums(key, depth=0)
     try:
@@ -320,7 +321,7 @@ def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
     number = int.from_bytes(data[offset + 1 : end])
     if negative:
         number -= 1 << 8 * size
-    return _FROM_INT[tag](number), end
+    return FROM_INT[tag](number), end
 
 
 def _to_plain(key: Any, depth: int) -> Any:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from support.apps.values import codec_module
 from support.builds import BUILDS, build_module
 from support.process import run_program
-from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.keys import FROM_INT, decode_key, encode_key
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 from zmqraft.replicated.store.schema import Definition
@@ -23,6 +24,11 @@ KERNELS = [build_module("kernel", build) for build in BUILDS]
 #: The sizes at which MessagePack changes its format.
 EDGES = [size + step for size in (1, 16, 32, 128, 256, 65536) for step in (-1, 0)]
 _keys = st.sampled_from([b"", b"a", b"b", b"c" * 300])
+# These alphabets have the bytes that the encoding of keys treats specially.
+_bytes = st.lists(st.sampled_from(b"\0\x01\x03\x04\x05\x06\x07\x7f\x80\x81\x89\xff"), max_size=3).map(bytes)
+_texts = st.lists(st.sampled_from("\0a\xff\ud800\U0010ffff"), max_size=3).map("".join)
+_simple_scalars = _bytes | _texts | st.integers(-(2**63), 2**63 - 1)
+_any_scalars = _simple_scalars | st.integers() | st.none() | st.uuids() | st.dates() | st.timedeltas()
 
 
 @given(st.sampled_from([EMPTY, EMPTY_ORDERED]), st.lists(st.tuples(_keys, st.none() | st.binary(max_size=8))))
@@ -69,7 +75,81 @@ def test_simple_key_is_encoded_as_usual(key: str | int) -> None:
         assert {kernel.simple_key(each) for kernel in KERNELS} == {encode_key(each)}
 
 
-@pytest.mark.parametrize("key", [2**63, -(2**63) - 1, True, "x" * 1025, b"", None], ids=lambda key: type(key).__name__)
+@given(_simple_scalars | st.lists(_simple_scalars, max_size=8).map(tuple))
+@example(("\U0010ffff" * 1024,) * 8)
+def test_simple_bytes_and_tuples_are_encoded_as_usual(key: object) -> None:
+    assert {kernel.simple_key(key) for kernel in KERNELS} == {encode_key(key)}
+
+
+def outcome(function: Any, *arguments: Any) -> str:
+    try:
+        return repr(function(*arguments))
+    except (RuntimeError, ValueError) as error:
+        return repr(error)
+
+
+@given(_any_scalars | st.lists(_any_scalars | st.tuples(_any_scalars), max_size=3).map(tuple), _bytes)
+def test_decoder_agrees_with_decode_key_even_on_damaged_keys(key: object, junk: bytes) -> None:
+    decoders = [kernel.KeyDecoder(decode_key, FROM_INT) for kernel in KERNELS]
+    encoded = encode_key(key)
+    for size in range(len(encoded) + 1):
+        for data in (encoded[:size], encoded[:size] + junk, encoded[:size] + junk + encoded[size + 1 :]):
+            assert {outcome(decoder.key, data) for decoder in decoders} == {outcome(decode_key, data)}
+
+
+@pytest.mark.parametrize("build", BUILDS)
+@given(st.lists(st.tuples(st.sampled_from(["set", "delete", "scan"]), st.integers(0, 4))))
+def test_items_follow_a_dict_through_deferred_deletes(build: str, steps: list[tuple[str, int]]) -> None:
+    kernel = build_module("kernel", build)
+    decoder = kernel.KeyDecoder(decode_key, FROM_INT)
+    codec = codec_module(build).Codec([])
+    model = {2: -2, 0: 0, 1: -1}
+    space = EMPTY_ORDERED
+    for number, value in model.items():
+        space = space.write(encode_key(number), codec.encode(value))
+    transaction_class = type("Transaction", (kernel.TransactionBase,), {"_running": running})
+    transaction = transaction_class(Definition("App", {}, codec), {"t": space}, Context())
+    items = kernel.Items(space, transaction, "t")
+
+    def run(_: object) -> None:
+        for value, (action, number) in enumerate([*steps, ("scan", 0)]):
+            key = encode_key(number)
+            if action == "set":
+                items.set(key, value)
+                model[number] = value
+            elif action == "delete":
+                assert items.delete(key) == (model.pop(number, None) is not None)
+            else:
+                assert [decoder.pair(items, each) for each in kernel.keys_of(items)] == [*model.items()]
+                assert [*decoder.pairs(items, b"", None, True)] == sorted(model.items(), reverse=True)
+            assert (len(items), key in items, items.get(key)) == (len(model), number in model, model.get(number))
+
+    transaction.run(run)
+
+
+@pytest.mark.parametrize("build", BUILDS)
+def test_long_scans_run_python_code_so_that_other_threads_can_run(build: str) -> None:
+    kernel = build_module("kernel", build)
+    items = kernel.Items(EMPTY_ORDERED)
+    for number in range(3000):
+        items.set(encode_key(number), number)
+    events: list[str] = []
+    for scan in (kernel.keys_of(items), kernel.KeyDecoder(decode_key, FROM_INT).pairs(items, b"", None, False)):
+        events.clear()
+        sys.setprofile(lambda _, event, __: events.append(event))
+        try:
+            found = [*scan]
+        finally:
+            sys.setprofile(None)
+        assert len(found) == 3000
+        assert events.count("call") >= 10
+
+
+@pytest.mark.parametrize(
+    "key",
+    [2**63, -(2**63) - 1, True, "x" * 1025, bytes(1025), None, (0,) * 9, ((),), (1, True)],
+    ids=lambda key: type(key).__name__,
+)
 def test_other_keys_are_not_simple(key: object) -> None:
     assert {kernel.simple_key(key) for kernel in KERNELS} == {None}
 
