@@ -109,6 +109,23 @@ def test_scans_in_pages(peer: InlinePeer, kv: KeyValue) -> None:
         kv.scan(limit=0)
 
 
+def test_prefix_deletion_calls_an_overridden_delete() -> None:
+    class Audited(KeyValue):
+        def __init__(self) -> None:
+            super().__init__()
+            self.deleted: list[str] = []
+
+        @command
+        def delete(self, key: str, *, revision: int | None = None) -> int:
+            self.deleted.append(key)
+            return super().delete(key, revision=revision)
+
+    peer = InlinePeer(store := Audited())
+    peer.apply(store.update, {"a/1": 1, "a/2": 2, "b": 3})
+    assert peer.apply(store.delete_prefix, "a/") == 2
+    assert (store.deleted, store.items()) == (["a/1", "a/2"], {"b": 3})
+
+
 def test_prefix_deletion_is_atomic_and_bounded(peer: InlinePeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_value, "_DELETE_COUNT_MAX", 3)
     peer.apply(kv.update, dict.fromkeys(("a", "b/1", "b/2", "b/3", "b/4", "b/5", "c"), 1))
