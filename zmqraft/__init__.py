@@ -14,9 +14,9 @@ append entries with a `ZmqRaftProducer`, and read them with a `ZmqRaftSubscriber
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from zmqraft._lazy import export_lazily, names_in
 from zmqraft.constants import VERSION
 from zmqraft.errors import (
     AccessDeniedError,
@@ -148,36 +148,18 @@ __all__ = [
 
 __version__ = VERSION
 
-#: The module of each name of the log layer. The other lazily imported names are in `zmqraft.replicated`.
-_MODULES = {
-    "LogEntry": "zmqraft.protocol",
-    "Settings": "zmqraft.server",
-    "SnapshotBase": "zmqraft.api",
-    "SnapshotChunk": "zmqraft.common",
-    "StateMachineBase": "zmqraft.api",
-    "ZmqRaft": "zmqraft.server",
-    "ZmqRaftClient": "zmqraft.client",
-    "ZmqRaftProducer": "zmqraft.client",
-    "ZmqRaftSubscriber": "zmqraft.client",
-}
 #: The subpackages that zmq-raft has too. They need no import of their own, as in ``raft.server.ZmqRaft``.
 _NAMESPACES = ("api", "client", "common", "protocol", "server", "utils")
 
-
-def _import_lazily(name: str) -> Any:
-    """Import the exports lazily, so that the ``zmqraft`` command starts quickly."""
-    if name in _NAMESPACES:
-        return importlib.import_module(f"zmqraft.{name}")
-    if name in __all__:
-        return getattr(importlib.import_module(_MODULES.get(name, "zmqraft.replicated")), name)
-    raise AttributeError(f"module 'zmqraft' has no attribute {name!r}")
-
-
-# A type checker that saw this would accept any misspelled name.
-if not TYPE_CHECKING:
-    __getattr__ = _import_lazily
-
-
-def __dir__() -> list[str]:
-    """Include the lazy exports, for tab completion and ``help()``."""
-    return sorted({*globals(), *__all__, *_NAMESPACES})
+export_lazily(
+    globals(),
+    {
+        **names_in("zmqraft.replicated", *__all__),  # The next lines override this for the names of the log layer.
+        **names_in("zmqraft.api", "SnapshotBase", "StateMachineBase"),
+        **names_in("zmqraft.client", "ZmqRaftClient", "ZmqRaftProducer", "ZmqRaftSubscriber"),
+        **names_in("zmqraft.common", "SnapshotChunk"),
+        **names_in("zmqraft.protocol", "LogEntry"),
+        **names_in("zmqraft.server", "Settings", "ZmqRaft"),
+        **{name: f"zmqraft.{name}" for name in _NAMESPACES},
+    },
+)

@@ -12,6 +12,9 @@ has no effect on the cluster. A write that was already sent may still be committ
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from zmqraft._lazy import export_lazily, names_in
 from zmqraft.asyncio.clients import (
     ZmqProtocolSocket,
     ZmqRaftClient,
@@ -20,10 +23,12 @@ from zmqraft.asyncio.clients import (
     ZmqRaftProducer,
     ZmqRaftSubscriber,
 )
-from zmqraft.asyncio.locks import Lease, Lock
-from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
-from zmqraft.asyncio.replicated import Client, Observer, Peer
 from zmqraft.client.io.streams import EntriesStream
+
+if TYPE_CHECKING:
+    from zmqraft.asyncio.locks import Lease, Lock
+    from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
+    from zmqraft.asyncio.replicated import Client, Observer, Peer
 
 __all__ = [
     "Client",
@@ -42,3 +47,13 @@ __all__ = [
     "ZmqRaftSubscriber",
     "build_peer",
 ]
+
+# The clients of a log need neither the server nor replicated objects.
+export_lazily(
+    globals(),
+    {
+        **names_in("zmqraft.asyncio.locks", "Lease", "Lock"),
+        **names_in("zmqraft.asyncio.peer", "StateMachineBase", "ZmqRaft", "build_peer"),
+        **names_in("zmqraft.asyncio.replicated", "Client", "Observer", "Peer"),
+    },
+)

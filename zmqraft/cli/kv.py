@@ -15,12 +15,13 @@ from zmqraft.cli.options import (
     ClusterAddress,
     OrderedGroup,
     cluster_options,
+    insecure_option,
     json_option,
     peer_options,
     standard_input,
+    www_option,
 )
 from zmqraft.cli.output import Output, encode_data, to_json
-from zmqraft.cli.run import insecure_option, run_peer, www_option
 from zmqraft.config.settings import Settings
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
@@ -66,6 +67,8 @@ def run(settings: Settings) -> int:
 
     Use this instead of 'zmqraft run' for every peer of the cluster.
     """
+    from zmqraft.cli.run import run_peer  # Importing the server would slow down the other commands.
+
     return run_peer(settings, lambda: [KeyValue()])
 
 

@@ -11,11 +11,12 @@ Applications import the names below from `zmqraft`. The subpackages are:
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from zmqraft._lazy import export_lazily, names_in
 from zmqraft.config.settings import ObjectLimits
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
-from zmqraft.replicated.peer import Observer, Peer
-from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
 from zmqraft.replicated.recipes.key_value import Item, KeyValue, Page
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
@@ -23,6 +24,10 @@ from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 from zmqraft.replicated.store.transaction import timer_arguments
 from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
+
+if TYPE_CHECKING:
+    from zmqraft.replicated.peer import Observer, Peer
+    from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
 
 __all__ = [
     "Change",
@@ -50,3 +55,12 @@ __all__ = [
     "timer_arguments",
     "unknown_fields",
 ]
+
+# These import the server and asyncio, which a blocking `Client` does not need.
+export_lazily(
+    globals(),
+    {
+        **names_in("zmqraft.replicated.peer", "Observer", "Peer"),
+        **names_in("zmqraft.replicated.recipes.job_queue", "Delivery", "Job", "JobQueue"),
+    },
+)

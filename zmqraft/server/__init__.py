@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from zmqraft._lazy import export_lazily, names_in
 from zmqraft.config.settings import (
     BroadcastSettings,
     CompactSettings,
@@ -40,33 +40,16 @@ __all__ = [
     "build_peer",
 ]
 
-#: The module that defines each lazily imported name.
-_MODULES = {
-    "BroadcastStateMachine": "zmqraft.server.transport.broadcast",
-    "FileLog": "zmqraft.storage",
-    "RaftPersistence": "zmqraft.storage",
-    "ZmqRaft": "zmqraft.server.runtime.peer",
-    "ZmqRpcSocket": "zmqraft.server.transport.rpc_socket",
-    "build_peer": "zmqraft.server.builder",
-}
-
-
-def _import_lazily(name: str) -> Any:
-    """Import the runtime lazily, because client commands need only the settings."""
-    if name == "RpcSocket":
-        name = "ZmqRpcSocket"
-    if name == "builder":
-        return importlib.import_module("zmqraft.server.builder")
-    if name in _MODULES:
-        return getattr(importlib.import_module(_MODULES[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-# A type checker that saw this would accept any misspelled name.
-if not TYPE_CHECKING:
-    __getattr__ = _import_lazily
-
-
-def __dir__() -> list[str]:
-    """Include the lazy exports, for tab completion and ``help()``."""
-    return sorted({*globals(), *__all__})
+# Client commands need only the settings.
+export_lazily(
+    globals(),
+    {
+        **names_in("zmqraft.server.builder", "build_peer"),
+        **names_in("zmqraft.server.runtime.peer", "ZmqRaft"),
+        **names_in("zmqraft.server.transport.broadcast", "BroadcastStateMachine"),
+        **names_in("zmqraft.server.transport.rpc_socket", "ZmqRpcSocket"),
+        **names_in("zmqraft.storage", "FileLog", "RaftPersistence"),
+        "RpcSocket": "zmqraft.server.transport.rpc_socket:ZmqRpcSocket",
+        "builder": "zmqraft.server.builder",
+    },
+)

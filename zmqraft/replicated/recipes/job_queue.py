@@ -47,7 +47,6 @@ from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, process_label
 from zmqraft.replicated.node.jobs import JobRecord
-from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error
 from zmqraft.replicated.store.locks import check_ttl
 from zmqraft.replicated.store.objects import (
@@ -68,6 +67,8 @@ if TYPE_CHECKING:
     from builtins import classmethod as instance_or_class_method
 
     import typing_extensions
+
+    from zmqraft.replicated.peer import PeerBase
 
     _T = typing_extensions.TypeVar("_T", default=Any)
 else:
@@ -274,8 +275,7 @@ class JobQueue(Replicated, Generic[_T]):
             TypeError: An instance was combined with a client, or the class with a peer.
         """
         is_class = isinstance(cast(object, self), type)
-        caller_type = ClientBase if is_class else PeerBase
-        if not isinstance(caller, caller_type):
+        if not isinstance(cast(object, caller), CallerBase) or isinstance(caller, ClientBase) != is_class:
             raise TypeError(
                 "with a peer, call jobs.consume(peer) on its queue; with a client, JobQueue.consume(client)"
             )
