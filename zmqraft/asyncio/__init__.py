@@ -27,8 +27,9 @@ from zmqraft.client.io.streams import EntriesStream
 
 if TYPE_CHECKING:
     from zmqraft.asyncio.locks import Lease, Lock
+    from zmqraft.asyncio.object_client import Client
     from zmqraft.asyncio.peer import StateMachineBase, ZmqRaft, build_peer
-    from zmqraft.asyncio.replicated import Client, Observer, Peer
+    from zmqraft.asyncio.replicated import Observer, Peer
 
 __all__ = [
     "Client",
@@ -54,6 +55,7 @@ export_lazily(
     {
         **names_in("zmqraft.asyncio.locks", "Lease", "Lock"),
         **names_in("zmqraft.asyncio.peer", "StateMachineBase", "ZmqRaft", "build_peer"),
-        **names_in("zmqraft.asyncio.replicated", "Client", "Observer", "Peer"),
+        **names_in("zmqraft.asyncio.object_client", "Client"),
+        **names_in("zmqraft.asyncio.replicated", "Observer", "Peer"),
     },
 )

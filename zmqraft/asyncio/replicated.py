@@ -1,4 +1,4 @@
-"""`Peer`, `Observer` and `Client` for asyncio.
+"""`Peer` and `Observer` for asyncio.
 
 Each has a *channel* (`Channel`), through which it sends calls to the leader. The channel runs in the application's
 event loop. The commands themselves run in a thread on the leader. A peer or observer also has a *node*, which keeps its
@@ -20,27 +20,16 @@ from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.lifespan import cancel_on_signal, shut_down_server
 from zmqraft.asyncio.locks import Locking
+from zmqraft.asyncio.object_client import close_channel
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import as_seconds, check_timeout
-from zmqraft.replicated.caller.calls import Channel
-from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
-from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
+from zmqraft.replicated.store.objects import BoundCommand, Replicated
 
 logger = get_logger(__name__)
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-
-
-async def _close_channel(channel: Channel) -> None:
-    """Close a channel in its own event loop, because the driver is not thread-safe."""
-    driver = getattr(channel, "driver", None)  # A channel that was never opened has no driver.
-    is_forked_child = channel.process_id != os.getpid()
-    if isinstance(driver, CallDriver) and not is_forked_child:
-        await driver.close_with(channel.close)
-    else:
-        channel.close()
 
 
 class Peer(PeerBase, Locking):
@@ -133,7 +122,7 @@ class Peer(PeerBase, Locking):
             try:
                 await uninterrupted(self._node.close)
             finally:
-                await _close_channel(self._channel)
+                await close_channel(self._channel)
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
         """Run a command on the leader, as a transaction: ``await peer.apply(counter.add, 5)``.
@@ -187,48 +176,3 @@ class Observer(ObserverBase, Peer):
     The arguments and errors are those of `zmqraft.Observer`. With ``wait=False``, reads raise
     `~zmqraft.errors.RequestTimeoutError` until the replica has caught up. Await `refresh` to wait for that.
     """
-
-
-class Client(ClientBase, Locking):
-    """A client that calls the commands and queries of replicated objects without holding a replica.
-
-    Create it in a running event loop. Use it with ``async with``, or await `close`::
-
-        async with Client(PEERS, secret="demo") as client:
-            total = await client.apply(Counter.add, 5)
-
-    The arguments and errors are those of `zmqraft.Client`.
-    """
-
-    _driver_type = CallDriver
-
-    def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
-        """Run a command on the leader, as a transaction: ``await client.apply(Counter.add, 5)``.
-
-        The arguments and errors are those of `zmqraft.Client.apply`. If the call is cancelled, the command may still
-        take effect.
-
-        Returns:
-            A coroutine that returns the command's result.
-        """
-        return self._apply(command, args, kwargs)
-
-    def query(self, query: ClassQuery[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
-        """Run a linearizable query on the leader: ``await client.query(Counter.top, 10)``.
-
-        The arguments and errors are those of `zmqraft.Client.query`.
-
-        Returns:
-            A coroutine that returns the query's result.
-        """
-        return self._query(query, args, kwargs)
-
-    async def close(self) -> None:
-        """Close the connections. Pending calls fail with `~zmqraft.errors.ClosedError`. Idempotent."""
-        await _close_channel(self._channel)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()

@@ -12,7 +12,7 @@ import click
 from zmqraft.cli.keys import create_directory, create_file, create_key
 from zmqraft.cli.options import INIT_FILE_NAME, UserPath
 from zmqraft.cli.output import notice
-from zmqraft.config.settings import CLIENT_KEY
+from zmqraft.config.client_settings import CLIENT_KEY
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import host_and_port, parse_url, with_key

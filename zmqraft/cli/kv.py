@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,12 +22,14 @@ from zmqraft.cli.options import (
     www_option,
 )
 from zmqraft.cli.output import Output, encode_data, to_json
-from zmqraft.config.settings import Settings
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec, inspect
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
+
+if TYPE_CHECKING:
+    from zmqraft.config.settings import Settings
 
 #: The exit status if a key does not exist, or does not have the expected revision.
 _STATUS_NO_MATCH = 1

@@ -13,11 +13,14 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmqraft._user_files import expand_path, read_text
-from zmqraft.config.settings import ClientSettings, PeerAddress, Settings, read_peers, settings_for_clients
+from zmqraft.config.client_settings import ClientSettings, PeerAddress, read_peers, settings_for_clients
 from zmqraft.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from zmqraft.config.settings import Settings
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
@@ -40,14 +43,20 @@ def load_settings(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT, **ove
         ConfigurationError: The file is unreadable or invalid. The message gives the file, key path and value.
     """
     with _error_context(path, namespace) as mapping:
-        return Settings.from_mapping(mapping, **overrides)
+        return _peer_settings(mapping, **overrides)
 
 
 def load_local_settings(path: Path) -> Settings:
     """Load the file of `Peer.local` as `load_settings` does, but even if its directory is a copy."""
     mapping = read_config_file(path)
     with _prefixed(f"{path}: {NAMESPACE_DEFAULT}."):
-        return Settings.from_mapping(mapping)
+        return _peer_settings(mapping)
+
+
+def _peer_settings(mapping: Mapping[str, Any], **overrides: str | None) -> Settings:
+    from zmqraft.config.settings import Settings  # Clients use this module too, and start faster without that one.
+
+    return Settings.from_mapping(mapping, **overrides)
 
 
 def load_for_clients(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> ClientSettings:
@@ -93,7 +102,7 @@ def settings_from_env(**overrides: str | None) -> Settings:
     if not overrides["id"]:
         overrides["id"] = _require("ZMQRAFT_ID", "the id of this peer")
     with _prefixed("ZMQRAFT_* variables: "):
-        return Settings.from_mapping(mapping, **overrides)
+        return _peer_settings(mapping, **overrides)
 
 
 def env_for_clients() -> ClientSettings:

@@ -14,7 +14,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from zmqraft._lazy import export_lazily, names_in
-from zmqraft.config.settings import ObjectLimits
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.recipes.key_value import Item, KeyValue, Page
@@ -26,6 +25,7 @@ from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
 
 if TYPE_CHECKING:
+    from zmqraft.config.settings import ObjectLimits
     from zmqraft.replicated.peer import Observer, Peer
     from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
 
@@ -56,10 +56,11 @@ __all__ = [
     "unknown_fields",
 ]
 
-# These import the server and asyncio, which a blocking `Client` does not need.
+# A blocking `Client` needs neither the server, nor its settings, nor asyncio.
 export_lazily(
     globals(),
     {
+        **names_in("zmqraft.config.settings", "ObjectLimits"),
         **names_in("zmqraft.replicated.peer", "Observer", "Peer"),
         **names_in("zmqraft.replicated.recipes.job_queue", "Delivery", "Job", "JobQueue"),
     },

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from zmqraft._lazy import export_lazily, names_in
-from zmqraft.config.settings import (
-    BroadcastSettings,
-    CompactSettings,
-    DataSettings,
-    PeerAddress,
-    Settings,
-    WebMonitorSettings,
-)
 
 if TYPE_CHECKING:
+    from zmqraft.config.settings import (
+        BroadcastSettings,
+        CompactSettings,
+        DataSettings,
+        PeerAddress,
+        Settings,
+        WebMonitorSettings,
+    )
     from zmqraft.server import builder as builder
     from zmqraft.server.builder import build_peer
     from zmqraft.server.runtime.peer import ZmqRaft
@@ -40,10 +40,19 @@ __all__ = [
     "build_peer",
 ]
 
-# Client commands need only the settings.
+# Client commands need only the diagnostics in `zmqraft.server.monitor`.
 export_lazily(
     globals(),
     {
+        **names_in(
+            "zmqraft.config.settings",
+            "BroadcastSettings",
+            "CompactSettings",
+            "DataSettings",
+            "PeerAddress",
+            "Settings",
+            "WebMonitorSettings",
+        ),
         **names_in("zmqraft.server.builder", "build_peer"),
         **names_in("zmqraft.server.runtime.peer", "ZmqRaft"),
         **names_in("zmqraft.server.transport.broadcast", "BroadcastStateMachine"),

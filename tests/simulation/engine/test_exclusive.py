@@ -14,7 +14,7 @@ from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_CALL, OBJECT_QUERY, UNS
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
-from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY
+from zmqraft.protocol.peer_status import STATE_MACHINE_REMEDY
 from zmqraft.server.host.interface import QueueOptions
 
 _Result = TypeVar("_Result")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from support.virtual.virtual_cluster import VirtualCluster
-from zmqraft.server.engine.status import SECONDS, Histogram, planned
+from zmqraft.protocol.peer_status import planned
+from zmqraft.server.engine.status import SECONDS, Histogram
 
 
 def status(cluster: VirtualCluster, peer_id: str) -> dict[str, object]:

@@ -21,12 +21,10 @@ from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
+from zmqraft.protocol.peer_status import STALL_DELAY
 
 logger = get_logger(__name__)
 
-#: A state machine is *stalled* after a stall of this many seconds, and its peer logs a warning. A leader looks for a
-#: successor at this delay, even if its state machine makes progress.
-STALL_DELAY: Final = 4.0
 #: A follower is *behind* at this delay, in seconds, and is no successor. The wide gap to `STALL_DELAY` keeps leadership
 #: from bouncing between equally slow peers.
 BEHIND_DELAY: Final = 1.0

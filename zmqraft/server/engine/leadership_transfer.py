@@ -26,11 +26,11 @@ from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import NotLeaderError, shown
 from zmqraft.protocol import Protocols
+from zmqraft.protocol.peer_status import planned
 from zmqraft.server.engine.apply_monitor import ApplyMonitor
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
-from zmqraft.server.engine.status import planned
 
 logger = get_logger(__name__)
 

@@ -17,9 +17,10 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RESYNC_REMEDY
+from zmqraft.protocol.peer_status import Rejection
 from zmqraft.server.engine.clients.config_updates import ChangeRejectedError, ConfigChange, build_joint_config
 from zmqraft.server.engine.peers.addresses import AddressBook
-from zmqraft.server.engine.peers.identities import Identities, Rejection
+from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, PollResponse
 
 #: Seconds without catch-up progress before a plain ConfigUpdate proceeds, if a quorum exists without the new peers.

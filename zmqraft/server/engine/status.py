@@ -15,20 +15,14 @@ from zmqraft.api import LogBase
 from zmqraft.config.settings import Settings
 from zmqraft.config.validation import camel_case
 from zmqraft.core.raft import Raft
+from zmqraft.protocol.peer_status import is_planned
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
 
 #: Bucket upper bounds for duration histograms, in seconds.
 SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 #: Bucket upper bounds for histograms of entry counts.
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
-#: What the log and `zmqraft doctor` advise for the status field ``diverged``.
-DIVERGENCE_REMEDY: Final = (
-    "Unless a release has changed these results on purpose, stop the writes, and follow "
-    'docs/troubleshooting.md, "Replicas have diverged". The alarm stays until you run zmqraft alarm clear'
-)
 
-#: The prefix of the reason for a leader change that is not a failover; see `planned`.
-_PLANNED_TAG: Final = "planned: "
 #: The settings that should be equal on all peers.
 _SHARED_SETTINGS: Final = (
     "election_timeout_min",
@@ -46,20 +40,6 @@ _LEADERS_MAX: Final = 20
 _WRONG_SECRETS_MAX: Final = 16
 #: Interval between warnings about the same sender, in seconds.
 _WARNING_INTERVAL: Final = 3600.0
-
-
-def planned(reason: str) -> str:
-    """Mark the reason for a leader change as planned, so that the change does not count as a failover.
-
-    Restarts, deploys and operators' requests are planned. The mark is part of the text, so that it reaches the other
-    peers in transfer notices and vote requests.
-    """
-    return _PLANNED_TAG + reason
-
-
-def is_planned(reason: str) -> bool:
-    """Return whether `planned` has marked the reason for a leader change."""
-    return reason.startswith(_PLANNED_TAG)
 
 
 class Histogram:

@@ -10,7 +10,6 @@ This module also detects two processes that run under the same peer id, by the r
 
 from __future__ import annotations
 
-import enum
 import hashlib
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from dataclasses import dataclass
 
 from zmqraft._logging import get_logger
 from zmqraft.errors import ConfigurationError, RemoteProtocolError, shown
+from zmqraft.protocol.peer_status import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.protocol.url import parse_url
 
 logger = get_logger(__name__)
@@ -38,24 +38,6 @@ _NAMES_SIZE_MAX = 1000
 _PEERS_MAX = 64
 #: Lifetime of a recorded rejection, in seconds. A persistent problem renews it before it expires.
 _REJECTION_TTL = 2.0
-
-
-class Rejection(enum.StrEnum):
-    """The reason why a peer rejected a request from another peer."""
-
-    WRONG_PEER = "wrong peer"
-    WRONG_CLUSTER = "wrong cluster"
-    #: The receiver has started without data, and may not take part in Raft yet; see `Admission`.
-    NOT_ADMITTED = "not admitted"
-    #: Only one of the two peers has an exclusive state machine.
-    WRONG_STATE_MACHINE = "wrong state machine"
-
-
-#: The remedy for `Rejection.WRONG_STATE_MACHINE`.
-STATE_MACHINE_REMEDY = (
-    "Either all members serve replicated objects (zmqraft run --object) or none does, and zmq-raft cannot. Restart "
-    "the peer that differs like the others, and move its data directory away if it then refuses to start"
-)
 
 
 def _digest(peer_id: str) -> bytes:

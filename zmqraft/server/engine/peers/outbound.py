@@ -30,8 +30,9 @@ from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
 from zmqraft.protocol.packing import pack_view
+from zmqraft.protocol.peer_status import Rejection
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
-from zmqraft.server.engine.peers.identities import Identities, Rejection
+from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.readmissions import Readmissions
 from zmqraft.server.engine.peers.remote_peer import RemotePeer, WireMessage
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot

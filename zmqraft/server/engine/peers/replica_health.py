@@ -7,15 +7,15 @@ its status, its log and its readiness.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from typing import Any
 
 from zmqraft._logging import get_logger
 from zmqraft.config.settings import Settings
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RESYNC_REMEDY
+from zmqraft.protocol.peer_status import DELAYED, Rejection
 from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
-from zmqraft.server.engine.peers.identities import Identities, Rejection
+from zmqraft.server.engine.peers.identities import Identities
 
 logger = get_logger(__name__)
 
@@ -27,14 +27,6 @@ _WARNING_DELAY = 3.0
 _WARNING_INTERVAL = 60.0
 #: The most bytes of a peer's reason for a denial that are kept.
 _DENIAL_SIZE_MAX = 200
-#: The start of the only ``problem`` with which a replica still follows its cluster.
-_DELAYED = "it is at least"
-
-
-def is_cut_off(status: Mapping[str, Any]) -> bool:
-    """Return whether the result of `ReplicaHealth.status` says that the replica gets no entries."""
-    problem = status.get("problem")
-    return problem is not None and not str(problem).startswith(_DELAYED)
 
 
 class ReplicaHealth:
@@ -67,7 +59,7 @@ class ReplicaHealth:
         delay = catch_up.feed_delay(now)
         if problem is None and delay > _FEED_DELAY_MAX:
             # The leader's commit index is queued behind the entries, so the lag in entries is unknown.
-            problem = f"{_DELAYED} {delay:.0f} s behind, because its link is too slow for the cluster's writes"
+            problem = f"{DELAYED} {delay:.0f} s behind, because its link is too slow for the cluster's writes"
         lag = catch_up.target_index - last_applied if problem is None else None
         silence = None if catch_up.served_at == -math.inf else round(now - catch_up.served_at, 3)
         return {"lagEntries": lag, "lastContactSeconds": silence, "problem": problem}

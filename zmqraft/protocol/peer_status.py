@@ -1,0 +1,59 @@
+"""The terms of a peer's status, on which the engine and the diagnostics agree.
+
+They are apart from the engine, so that ``zmqraft status`` need not import it.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any, Final
+
+#: A state machine is *stalled* after a stall of this many seconds, and its peer logs a warning. A leader looks for a
+#: successor at this delay, even if its state machine makes progress.
+STALL_DELAY: Final = 4.0
+#: What the log and `zmqraft doctor` advise for the status field ``diverged``.
+DIVERGENCE_REMEDY: Final = (
+    "Unless a release has changed these results on purpose, stop the writes, and follow "
+    'docs/troubleshooting.md, "Replicas have diverged". The alarm stays until you run zmqraft alarm clear'
+)
+#: The remedy for `Rejection.WRONG_STATE_MACHINE`.
+STATE_MACHINE_REMEDY = (
+    "Either all members serve replicated objects (zmqraft run --object) or none does, and zmq-raft cannot. Restart "
+    "the peer that differs like the others, and move its data directory away if it then refuses to start"
+)
+#: The start of the only ``problem`` with which a replica still follows its cluster.
+DELAYED = "it is at least"
+#: The prefix of the reason for a leader change that is not a failover; see `planned`.
+_PLANNED_TAG: Final = "planned: "
+
+
+class Rejection(enum.StrEnum):
+    """The reason why a peer rejected a request from another peer."""
+
+    WRONG_PEER = "wrong peer"
+    WRONG_CLUSTER = "wrong cluster"
+    #: The receiver has started without data, and may not take part in Raft yet; see `Admission`.
+    NOT_ADMITTED = "not admitted"
+    #: Only one of the two peers has an exclusive state machine.
+    WRONG_STATE_MACHINE = "wrong state machine"
+
+
+def planned(reason: str) -> str:
+    """Return the reason for a leader change with a mark, so that the change does not count as a failover.
+
+    Restarts, deploys and operators' requests are planned. The mark is part of the text, so that it reaches the other
+    peers in transfer notices and vote requests.
+    """
+    return _PLANNED_TAG + reason
+
+
+def is_planned(reason: str) -> bool:
+    """Return whether `planned` has marked the reason for a leader change."""
+    return reason.startswith(_PLANNED_TAG)
+
+
+def is_cut_off(status: Mapping[str, Any]) -> bool:
+    """Return whether the result of `ReplicaHealth.status` says that the replica gets no entries."""
+    problem = status.get("problem")
+    return problem is not None and not str(problem).startswith(DELAYED)
