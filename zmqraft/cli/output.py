@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 #: The width of a table that is not printed to a terminal. It is so large that rows are not wrapped.
 _TABLE_WIDTH_MAX = 10_000
+_COLUMN_GAP = "  "
 #: The maximum nesting of lists and maps in `to_json_value`.
 _DEPTH_MAX = 100
 #: The largest integer that jq and JavaScript, which parse every number as a float, read exactly.
@@ -93,6 +95,10 @@ class Output:
 
         Columns from ``right_align_from`` on are right-aligned. A row may be shorter than ``columns``.
         """
+        # Importing rich would take a fifth of the time of a command such as ``zmqraft status``.
+        if not self._is_terminal and (lines := _align_ascii(columns, rows, right_align_from)):
+            self._write("".join(f"{line}\n" for line in lines).encode())
+            return
         from rich.box import SIMPLE_HEAD
         from rich.console import Console
         from rich.table import Table
@@ -115,6 +121,25 @@ class Output:
         """Flush the buffer."""
         with _writing():
             self._stream.flush()
+
+
+def _align_ascii(columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None) -> list[str]:
+    """Return the lines of a plain table, exactly as rich lays it out, or none if a cell's width is not its length."""
+    table = [columns, *rows]
+    if not all(cell.isascii() and cell.isprintable() and not cell.endswith(" ") for row in table for cell in row):
+        return []
+    widths = [max(map(len, column)) for column in zip_longest(*table, fillvalue="")]
+    if sum(widths) + len(_COLUMN_GAP) * len(widths) > _TABLE_WIDTH_MAX:
+        return []
+    left_count = len(widths) if right_align_from is None else right_align_from
+    lines = []
+    for row in table:
+        cells = [
+            cell.ljust(widths[position]) if position < left_count else cell.rjust(widths[position])
+            for position, cell in enumerate(row)
+        ]
+        lines.append(_COLUMN_GAP.join(cells).rstrip())
+    return lines
 
 
 def _literal(text: str) -> Text:

@@ -6,6 +6,7 @@ import io
 import json
 import logging
 import math
+import random
 import sys
 
 import pytest
@@ -33,6 +34,26 @@ def test_only_piped_bytes_keep_control_characters(is_terminal: bool, monkeypatch
     assert record.decode().isprintable()
     assert json.loads(record) == {"key": HOSTILE}
     assert rf"{ESCAPED}\nforged" in table.decode()
+
+
+@pytest.mark.parametrize("right_align_from", [None, 0, 2])
+def test_plain_table_equals_that_of_rich(
+    right_align_from: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    choose = random.Random(1).choices
+    cells = ["", "-", "a  b", " a", "a ", "[red]", ":smile:", "12345678", "x" * 200, "界", "a\tb"]
+    columns = ["id", "log size", "n"]
+    tables = [[choose(cells, k=size) for size in choose(range(4), k=count % 4)] for count in range(60)]
+    tables.append([["a", "b " * 6000 + "c"]])
+
+    def print_tables() -> str:
+        for rows in tables:
+            Output().table(columns, rows, right_align_from)
+        return capsys.readouterr().out
+
+    plain = print_tables()
+    monkeypatch.setattr("zmqraft.cli.output._align_ascii", lambda *_: [])
+    assert plain == print_tables()
 
 
 def test_json_is_exact_in_every_parser(capsys: pytest.CaptureFixture[str]) -> None:
