@@ -156,8 +156,7 @@ export_lazily(
     {
         **names_in("zmqraft.replicated", *__all__),  # The next lines override this for the names of the log layer.
         **names_in("zmqraft.api", "SnapshotBase", "StateMachineBase"),
-        **names_in("zmqraft.client", "ZmqRaftClient", "ZmqRaftProducer", "ZmqRaftSubscriber"),
-        **names_in("zmqraft.common", "SnapshotChunk"),
+        **names_in("zmqraft.client", "SnapshotChunk", "ZmqRaftClient", "ZmqRaftProducer", "ZmqRaftSubscriber"),
         **names_in("zmqraft.protocol", "LogEntry"),
         **names_in("zmqraft.server", "Settings", "ZmqRaft"),
         **{name: f"zmqraft.{name}" for name in _NAMESPACES},

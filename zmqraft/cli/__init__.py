@@ -6,10 +6,12 @@ error, with a nonzero exit status; a traceback is a bug.
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from zmqraft._process import restore_default_action
 
@@ -30,7 +32,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         restore_default_action(signal.SIGTERM)  # As process 1 of a container, the command would ignore the signal.
     try:
         try:
-            from zmqraft.cli.commands import run_command
+            # A caller that passes arguments also keeps its own garbage collector.
+            with _permanent_objects() if arguments is None else contextlib.nullcontext():
+                from zmqraft.cli.commands import preload, run_command
+
+                if arguments is None and len(sys.argv) > 1:
+                    preload(sys.argv[1])
         except ModuleNotFoundError as error:
             if error.name != "click":
                 raise
@@ -47,6 +54,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return status
     except KeyboardInterrupt:
         return 128 + signal.SIGINT  # The shell's exit status for a process that a signal has killed.
+
+
+@contextlib.contextmanager
+def _permanent_objects() -> Iterator[None]:
+    """Hide what the block imports from the garbage collector, which would scan it in vain, also at the exit."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _flush_stderr() -> bool:

@@ -20,11 +20,39 @@ _STATUS_INTERRUPTED = 130
 #: Shell exit status of a process killed by SIGPIPE.
 _STATUS_BROKEN_PIPE = 141
 
+#: The commands with their summaries. These repeat the docstrings, so that ``--help`` need not import every command.
 _SECTIONS = {
-    "Run a cluster": ("demo", "init", "run", "bootstrap"),
-    "Monitor": ("status", "doctor", "scrub", "alarm"),
-    "Read and write": ("state", "history", "kv", "log", "console"),
-    "Administer": ("check", "member", "keys", "locks", "jobs", "timers", "snapshot", "backup", "restore", "data"),
+    "Run a cluster": {
+        "demo": "Try a local three-peer cluster with a leader failure.",
+        "init": "Create the configuration and keys of a new cluster.",
+        "run": "Run a peer until it receives SIGTERM or SIGINT.",
+        "bootstrap": "Start a new cluster without waiting for all peers.",
+    },
+    "Monitor": {
+        "status": "Show the role and log indexes of every peer.",
+        "doctor": "Diagnose problems and suggest fixes.",
+        "scrub": "Verify the files of running members and read replicas.",
+        "alarm": "Clear or confirm the alarm about diverged replicas.",
+    },
+    "Read and write": {
+        "state": "Print the data of the replicated objects.",
+        "history": "Print who changed the replicated objects, and when.",
+        "kv": "Run and use a replicated key-value store.",
+        "log": "Append to and read the replicated log.",
+        "console": "Run commands in an interactive shell.",
+    },
+    "Administer": {
+        "check": "Check that new code fits the stored data.",
+        "member": "List and change the members, or transfer leadership.",
+        "keys": "Manage keys for encryption and access control.",
+        "locks": "Inspect and break distributed locks.",
+        "jobs": "List, retry and cancel the jobs of job queues.",
+        "timers": "List, retry and cancel the timers of replicated objects.",
+        "snapshot": "Force a snapshot on one running member or read replica.",
+        "backup": "Back up a running cluster to FILE.",
+        "restore": "Create a new cluster from a backup.",
+        "data": "Inspect and repair the data directory of a peer.",
+    },
 }
 #: Raised by click 8.2 and later for a group without a subcommand. Older versions print the help themselves. For
 #: those, this is an empty tuple, which `isinstance` never matches.
@@ -49,10 +77,15 @@ class _LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.list_commands(ctx)))
-        for title, names in _SECTIONS.items():
+        for title, summaries in _SECTIONS.items():
             with formatter.section(title):
-                rows = [(name.ljust(width), _load(name).get_short_help_str(limit=80)) for name in names]
-                formatter.write_dl(rows)
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
+
+
+def preload(name: str) -> None:
+    """Import a command, if one has this name."""
+    if any(name in names for names in _SECTIONS.values()):
+        _load(name)
 
 
 def _load(name: str) -> click.Command:

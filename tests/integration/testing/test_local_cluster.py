@@ -21,6 +21,7 @@ from support.process import run_python
 from zmqraft import LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftSubscriber
 from zmqraft.errors import ClosedError, CommandError, PeerFailedError, RequestTimeoutError
 from zmqraft.protocol.url import host_and_port
+from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.testing import LocalCluster
 from zmqraft.testing.elections import STEADY_TIMEOUTS
 
@@ -340,3 +341,15 @@ def test_read_replica() -> None:
         assert [*replica.peers] == [cluster.leader().id] == ["a"]
     with pytest.raises(ValueError, match="replicas must be between 0 and 23, not 24"):
         LocalCluster(replicas=24)
+
+
+def test_ends_without_a_leadership_transfer() -> None:
+    """The leader would wait in vain for a successor."""
+    with mock.patch.object(LeadershipTransfer, "begin") as begin, LocalCluster(Total) as cluster:
+        assert cluster.client().apply(b"1") == b"1"
+    begin.assert_not_called()
+
+
+def test_sole_peer_does_not_listen_for_an_existing_cluster() -> None:
+    with LocalCluster(Total, size=1) as cluster:
+        assert cluster.leader().engine.limits.founder_listen_time == 0
