@@ -79,6 +79,8 @@ class _Elector:
         if not voters:
             return
         delay = _FIRST_DELAY * 2**self._attempt_count
+        if self._attempt_count == 0 and _is_complete_and_new(voters):
+            delay = 0.0  # No transfer can be under way, and no further voter will join.
         if any(map(_awaits_votes, voters)):
             # Another candidate would take the election from this one, which may be the target of a transfer.
             delay = max(delay, _VOTING_TIME)
@@ -122,6 +124,11 @@ def _has_leader(peer: ZmqRaft, peers: dict[str, ZmqRaft]) -> bool:
         return leader.term < peer.term
     except ClosedError:  # It is restarting.
         return False
+
+
+def _is_complete_and_new(voters: list[ZmqRaft]) -> bool:
+    """Return whether these are all the members of a cluster that has committed nothing yet."""
+    return all(peer.commit_index == 0 and len(peer.peers) == len(voters) for peer in voters)
 
 
 def _awaits_votes(peer: ZmqRaft) -> bool:
