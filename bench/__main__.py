@@ -10,6 +10,7 @@ from types import FrameType
 
 import click
 
+from bench.features.command import features
 from bench.harness.options import remove_working_directories
 from bench.harness.processes import SIGNALS, BenchError, kill_all
 from bench.scenarios.aging import aging
@@ -21,7 +22,7 @@ from bench.scenarios.distance import distance
 from bench.scenarios.goals import goals
 from bench.scenarios.large import large
 from bench.scenarios.pipelining import pipelining
-from bench.scenarios.resources import idle, memory
+from bench.scenarios.resources import memory
 from bench.scenarios.retention import long_log
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import snapshot_latency
@@ -43,8 +44,8 @@ cli = click.Group(
         check,
         compare,
         distance,
+        features,
         goals,
-        idle,
         install_zmq_raft,
         large,
         long_log,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -29,6 +30,8 @@ _OUTPUT_TAIL_CHARACTERS = 600
 
 #: Processes that were started and not yet killed.
 _started: set[Process] = set()
+#: Whether children stay in the process group of this process. See `adopt_children`.
+_shares_group = False
 
 
 class BenchError(Exception):
@@ -55,6 +58,12 @@ def kill_all() -> None:
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
             os.killpg(process.pid, signal.SIGKILL)
             os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+
+
+def adopt_children() -> None:
+    """Keep further children in this process's group. Call it in a `Worker`, so that killing it kills them too."""
+    global _shares_group
+    _shares_group = True
 
 
 def python_environment() -> dict[str, str]:
@@ -103,7 +112,7 @@ class Process:
                     stderr=log,
                     env=self._environment,
                     cwd=self._log.parent,
-                    start_new_session=True,
+                    start_new_session=not _shares_group,
                 )
             except OSError as error:
                 raise BenchError(f"cannot start {self._command[0]}: {error}") from None
@@ -122,8 +131,11 @@ class Process:
         if self in _started and not self.running:
             raise self._error(f"exited with status {self._popen.returncode}")
 
-    def wait(self, timeout: float) -> None:
-        """Wait for the process to exit. Raise `BenchError` if it fails or times out."""
+    def wait(self, timeout: float | None) -> None:
+        """Wait for the process to exit. Raise `BenchError` if it fails or times out.
+
+        With a timeout, `subprocess` polls, which adds up to 50 ms.
+        """
         try:
             if self._popen.wait(timeout) != 0:
                 self.check()
@@ -136,7 +148,8 @@ class Process:
             # Once the process has been reaped, its ID may belong to another process group.
             if self in _started and self._popen.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self.pid, signal.SIGKILL)
+                    kill = os.kill if _shares_group else os.killpg
+                    kill(self.pid, signal.SIGKILL)
                 self._popen.wait(_KILL_TIMEOUT_S)
             _started.discard(self)
 
@@ -159,8 +172,15 @@ class Worker(Process):
     ``connection`` is a duplex pipe to this object. The function may be async. It and its arguments must be picklable.
     """
 
-    def __init__(self, log: Path, function: Callable[..., object], *arguments: object, **environment: str) -> None:
-        command = [sys.executable, "-c", f"from {__name__} import _worker_main; _worker_main()"]
+    def __init__(
+        self,
+        log: Path,
+        function: Callable[..., object],
+        *arguments: object,
+        python: str = sys.executable,
+        **environment: str,
+    ) -> None:
+        command = [python, "-c", f"from {__name__} import _worker_main; _worker_main()"]
         super().__init__(command, log, **environment)
         self.name = function.__name__
         self._task = function, arguments
@@ -217,9 +237,8 @@ def cpu_time(*processes: Process) -> float:
     return sum(time.clock_gettime(~process.pid << 3 | 2) for process in processes)
 
 
-def cpu_usage(processes: Sequence[Process], seconds: float) -> list[float]:
-    """Return the fraction of a core that each process uses during the next ``seconds``."""
-    started, before = time.perf_counter(), list(map(cpu_time, processes))
-    time.sleep(seconds)
-    after, elapsed = list(map(cpu_time, processes)), time.perf_counter() - started
-    return [(end - start) / elapsed for start, end in zip(before, after, strict=True)]
+def total_cpu_time() -> float:
+    """Return the CPU time of this process and of all its children, whether they are running or have exited."""
+    running = [process for process in _started if process.running]
+    exited = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + cpu_time(*running) + exited.ru_utime + exited.ru_stime

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
+import json
 import logging
 import re
 import shutil
@@ -118,6 +120,31 @@ class Etcd(ThirdParty):
             yield Calls(
                 lambda key: client.put(key.encode(), _DATA), lambda key: client.get(key.encode()), lock, watch, update
             )
+
+
+class EtcdWithEtcdctl(Etcd):
+    """etcd with its command-line client and its JSON gateway, which need no Python package."""
+
+    def missing_dependency(self) -> str | None:
+        return None if self._which() and shutil.which("etcdctl") else "etcd or etcdctl is not installed"
+
+    def find_leader(self) -> int | None:
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            for index in range(self.size):
+                status = self.post("maintenance/status", {}, index)
+                if "leader" in status and status["leader"] == status["header"]["member_id"]:
+                    return index
+        return None
+
+    def post(self, path: str, body: object, server: int = 0) -> Any:
+        """Send a request to the JSON gateway, and return the response."""
+        with contextlib.closing(http.client.HTTPConnection(HOST, self.ports[server], timeout=60)) as connection:
+            connection.request("POST", f"/v3/{path}", json.dumps(body))
+            return json.load(connection.getresponse())
+
+    def etcdctl(self, *arguments: object) -> list[object]:
+        """Return a command line of the client."""
+        return ["etcdctl", f"--endpoints={self.addresses()[0]}", "--command-timeout=180s", *arguments]
 
 
 class BlockingEtcd(Etcd):

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
+import venv
 import zipfile
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+import zmqraft
 from bench.__main__ import main
+from bench.features.installation import Installation
+from bench.features.rows import ROWS
 from bench.harness.delay import missing_for_delay
-from bench.harness.processes import python_environment
+from bench.harness.processes import BenchError, python_environment
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import compare, goals, scale, streaming
 from bench.systems.third_party import ThirdParty
@@ -30,6 +37,8 @@ from zmqraft._accel import EXTENSIONS
 pytestmark = linux_only("the benchmarks")
 
 Bench = Callable[[str], tuple[int, str, str]]
+
+TINY = "--scale 0.002 --seconds 0.1"
 
 
 @pytest.fixture(scope="module")
@@ -190,6 +199,62 @@ def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None
     status, output, errors = bench(f"goals {rows} --rounds 1 --seconds 0.1")
     assert status == 0, errors
     assert set(re.findall(r"^\| (\w+): [^|]*\| +\d", output, re.M)) == set(rows.split())
+
+
+def measured_rows(output: str) -> list[str]:
+    return re.findall(r"^\| (\S+) +\| +\d", output, re.M)
+
+
+def test_features_every_row_has_a_reference() -> None:
+    assert [row.name for row in ROWS.values() if row.uses_zmqraft and row.reference not in ROWS] == []
+
+
+def test_features_patterns_select_rows_and_their_references(bench: Bench) -> None:
+    assert bench("features --list local.*-get")[1].split() == ["ref.sqlite-get", "local.kv-get", "local.table-get"]
+    assert bench("features --list local.kv-get --alone")[1].split() == ["local.kv-get"]
+    assert bench("features local.* typo") == (2, "", "bench: no row matches 'typo'; see --list\n")
+
+
+def test_features_rows_with_other_inputs_and_a_missing_reference(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ThirdParty, "_which", lambda _: None)
+    rows = ["cli.jobs-list", "cli.log-append", "idle.watches", "kv.scan", "local.table-get"]
+    inputs = "--keys tuple --values dataclass --entry-size 30"
+    status, output, errors = bench(f"features {' '.join(rows)} ref.etcdctl-list --alone --rounds 1 {TINY} {inputs}")
+    assert status == 0, errors
+    assert measured_rows(output) == rows
+    assert "skipping ref.etcdctl-list" in errors
+
+
+def test_features_against_another_installation(bench: Bench, tmp_path: Path) -> None:
+    venv.create(other := tmp_path / "other", symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": other}))
+    package = Path(zmqraft.__file__).parent
+    shutil.copytree(package, packages / "zmqraft")
+    if not (package / "_speedups").exists():
+        shutil.copytree(package.parent / "_speedups", packages / "zmqraft/_speedups")
+    (packages / "dependencies.pth").write_text("\n".join(filter(None, sys.path)))
+    # Each process that imports the copy leaves its command line.
+    with (packages / "zmqraft/__init__.py").open("a") as file:
+        file.write(f"import sys\nwith open({str(tmp_path / 'users')!r}, 'a') as _f: print(*sys.orig_argv, file=_f)\n")
+    status, output, errors = bench(f"features cli.log-read --alone --rounds 2 {TINY} --against {other}/bin/python")
+    assert status == 0, errors
+    assert re.search(r"^\| cli.log-read .*\| +[\d.]+ \([\d.]+ to [\d.]+\) \|", output, re.M)
+    users = (tmp_path / "users").read_text()
+    assert [users.count(each) for each in ("_worker_main()", "zmqraft run", "zmqraft log read")] == [1, 1, 2]
+
+
+def test_features_wrong_installation_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="instead of"):
+        Installation.current()._replace(package=tmp_path).verify(tmp_path)
+
+
+def test_features_failed_row_does_not_stop_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The workers do not know this row.
+    monkeypatch.setitem(ROWS, "ref.sqlite-get", replace(ROWS["ref.sqlite-get"], name="ref.broken"))
+    monkeypatch.setattr("bench.features.command._select", lambda *_: [ROWS["ref.sqlite-get"], ROWS["ref.sqlite-scan"]])
+    status, output, errors = bench(f"features --rounds 1 {TINY}")
+    assert (status, measured_rows(output)) == (1, ["ref.sqlite-scan"])
+    assert errors.endswith("bench: these rows failed: ref.broken\n")
 
 
 def test_calls(bench: Bench) -> None:
