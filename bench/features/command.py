@@ -54,9 +54,11 @@ def features(
     inputs = Inputs(**options)
     rows = [row for row in rows if _can_run(row, inputs)]
     environment = machine.describe(directory, rounds)
-    installations = [Installation.current()]
+    installations = [Installation.current(directory)]
     if against:
         installations.append(Installation.of(against, directory))
+    for installation in installations:
+        installation.warm_up(directory)
     sides = " against ".join(str(installation.package) for installation in installations)
     progress(f"measuring {sides}")
     succeeded, failed = [], []

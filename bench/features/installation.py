@@ -16,15 +16,15 @@ _PACKAGE = Path(zmqraft.__file__).resolve().parent
 
 
 class Installation(NamedTuple):
-    """An interpreter, and the ``PYTHONPATH`` with which it imports this `bench` and the zmqraft in ``package``."""
+    """An interpreter, and the variables with which it imports this `bench` and the zmqraft in ``package``."""
 
     python: str
-    path: str
+    environment: dict[str, str]
     package: Path
 
     @classmethod
-    def current(cls) -> Installation:
-        return cls(sys.executable, python_environment()["PYTHONPATH"], _PACKAGE)
+    def current(cls, directory: Path) -> Installation:
+        return cls(sys.executable, _environment(python_environment()["PYTHONPATH"], directory), _PACKAGE)
 
     @classmethod
     def of(cls, python: str, directory: Path) -> Installation:
@@ -34,7 +34,13 @@ class Installation(NamedTuple):
         (path / "bench").symlink_to(CHECKOUT / "bench")
         # Resolving the link would leave a virtual environment.
         python = os.path.abspath(python)
-        return cls(python, str(path), _imported_package(python, directory, PYTHONPATH=""))
+        package = _imported_package(python, directory, **_environment("", directory))
+        return cls(python, _environment(str(path), directory), package)
+
+    def warm_up(self, directory: Path) -> None:
+        """Cache the bytecode of zmqraft and of what its commands import, so that the first round is like the others."""
+        for arguments in (["compileall", "-q", self.package], ["zmqraft", "run", "--help"], ["zmqraft", "--help"]):
+            run([self.python, "-m", *arguments], directory / "warm-up.out", 300, **self.environment)
 
     def verify(self, directory: Path) -> None:
         """Raise `BenchError` unless this process, and a Python that it starts, import this installation."""
@@ -50,6 +56,19 @@ def verify_compiled_modules(pid: int) -> None:
         # In a checkout, they are next to the package.
         if Path(name).parent not in (_PACKAGE, _PACKAGE.parent):
             raise BenchError(f"process {pid} has loaded {name}, which does not belong to {_PACKAGE}")
+
+
+def _environment(path: str, directory: Path) -> dict[str, str]:
+    """Return the variables that make Python behave as it does for users, whatever the caller's shell has set.
+
+    Without cached bytecode, a command takes twice as long to start. A private cache treats all installations alike.
+    """
+    return {
+        "PYTHONPATH": path,
+        "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),
+        "PYTHONDONTWRITEBYTECODE": "",
+        "PYTHONUNBUFFERED": "",
+    }
 
 
 def _imported_package(python: str, directory: Path, **environment: str) -> Path:

@@ -74,7 +74,7 @@ def _prepared_sides(
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=base, ignore_cleanup_errors=True)))
             arguments = (installation, row.name, inputs, directory)
             side = Worker(
-                directory / "side.out", _serve, *arguments, python=installation.python, PYTHONPATH=installation.path
+                directory / "side.out", _serve, *arguments, python=installation.python, **installation.environment
             )
             side.name = installation.python
             sides.append(stack.enter_context(side))

@@ -229,7 +229,7 @@ def test_features_against_another_installation(bench: Bench, tmp_path: Path) -> 
     venv.create(other := tmp_path / "other", symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": other}))
     package = Path(zmqraft.__file__).parent
-    shutil.copytree(package, packages / "zmqraft")
+    shutil.copytree(package, packages / "zmqraft", ignore=shutil.ignore_patterns("__pycache__"))
     if not (package / "_speedups").exists():
         shutil.copytree(package.parent / "_speedups", packages / "zmqraft/_speedups")
     (packages / "dependencies.pth").write_text("\n".join(filter(None, sys.path)))
@@ -240,12 +240,13 @@ def test_features_against_another_installation(bench: Bench, tmp_path: Path) -> 
     assert status == 0, errors
     assert re.search(r"^\| cli.log-read .*\| +[\d.]+ \([\d.]+ to [\d.]+\) \|", output, re.M)
     users = (tmp_path / "users").read_text()
-    assert [users.count(each) for each in ("_worker_main()", "zmqraft run", "zmqraft log read")] == [1, 1, 2]
+    assert [users.count(each) for each in ("_worker_main()", "zmqraft run -c", "zmqraft log read")] == [1, 1, 2]
+    assert [*packages.glob("zmqraft/__pycache__")] == []
 
 
 def test_features_wrong_installation_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="instead of"):
-        Installation.current()._replace(package=tmp_path).verify(tmp_path)
+        Installation.current(tmp_path)._replace(package=tmp_path).verify(tmp_path)
 
 
 def test_features_failed_row_does_not_stop_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
