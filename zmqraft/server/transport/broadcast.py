@@ -146,10 +146,6 @@ class BroadcastStateMachine(StateMachineBase):
             machine._peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
         return machine
 
-    def _allow_insecure(self) -> None:
-        """Let `start` bind any address without keys. A peer with the setting ``insecure`` calls this."""
-        self._is_loopback_only = False
-
     @property
     def last_applied(self) -> int:
         return self._last_applied
@@ -327,3 +323,8 @@ class BroadcastStateMachine(StateMachineBase):
         self._socket = None
         with self._resources:
             self._store()
+
+
+def allow_insecure(machine: BroadcastStateMachine) -> None:
+    """Let a broadcast bind any address without keys. A peer with the setting ``insecure`` calls this."""
+    machine._is_loopback_only = False
