@@ -16,8 +16,9 @@ from zmqraft.server.monitor.checks import damage_finding
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster
 
-#: Seconds between two requests for the outcome.
-_POLL_INTERVAL = 0.1
+#: Seconds between two requests for the outcome. The interval backs off slowly, so a short scrub is reported at once.
+_POLL_INTERVAL_MIN = 0.005
+_POLL_INTERVAL_MAX = 0.1
 
 
 @click.command()
@@ -66,6 +67,7 @@ def _scrub_member(address: ClusterAddress, cluster: Cluster, member_id: str) -> 
     if member is None:
         raise RequestError("it does not respond, or runs zmq-raft; see zmqraft doctor")
     attempt = new_request_id()
+    interval = _POLL_INTERVAL_MIN
     with ZmqRaftPeerClient(member.url, timeout=address.timeout, **address.credentials) as peer:
         while True:
             has_ended, reason = peer.request(Protocols.SCRUB, attempt)
@@ -74,4 +76,5 @@ def _scrub_member(address: ClusterAddress, cluster: Cluster, member_id: str) -> 
             if has_ended:
                 (status,) = peer.request(Protocols.PEER_STATUS)
                 return damage_finding(cluster, member_id, status)
-            time.sleep(_POLL_INTERVAL)
+            time.sleep(interval)
+            interval = min(1.05 * interval, _POLL_INTERVAL_MAX)

@@ -102,6 +102,16 @@ def test_table_with_false_length_is_refused(checksums: ModuleType) -> None:
     table = type("Long", (array,), {"__len__": lambda _: 1000})("I", [1])
     with pytest.raises(TypeError, match="must be an array of type I"):
         checksums.count_matching(1, b"", table, table, 999, 1000)
+    with pytest.raises(TypeError, match="must be an array of type I"):
+        checksums.count_increasing(table)
+
+
+@pytest.mark.parametrize(
+    ("ends", "count"),
+    [([], 0), ([0, 5], 0), ([5, 9, 0, 12], 2), ([5, 5], 1), ([5, 9, 8, 12], 2), ([1, 2**31, 2**32 - 1], 3)],
+)
+def test_count_increasing(checksums: ModuleType, ends: list[int], count: int) -> None:
+    assert checksums.count_increasing(array("I", ends)) == count
 
 
 def test_find_end_by_checksum(checksums: ModuleType, build: str) -> None:
@@ -140,12 +150,14 @@ def test_compiled_matches_fallback(build: str, seed: int) -> None:
         return random.choice(HOSTILE) if random.random() < chance else value
 
     for _ in range(1500):
-        kind = random.choice(["crc32c", "checksum_bytes", "count_matching", "find_end"])
+        kind = random.choice(["crc32c", "checksum_bytes", "count_increasing", "count_matching", "find_end"])
         function = [getattr(module, kind) for module in modules]
         data = random.randbytes(random.choice((0, 1, 7, 8, 9, 30, 300)))
         arguments: list[list[Any]]
         if kind == "crc32c":
             arguments = [[or_hostile(data, 0.1), or_hostile(random.getrandbits(32))]] * 2
+        elif kind == "count_increasing":
+            arguments = [[or_hostile(array("I", random.choices(range(6), k=random.randint(0, 4))), 0.3)]] * 2
         else:
             first = random.choice((0, 1, 5, 2**33, 2**53 - 100))
             entries = [random_entry(random, 1 + number, 1, 300) for number in range(random.randint(1, 6))]
