@@ -158,6 +158,29 @@ def test_limits(megabits: int, is_zmqraft: bool, window_size: int, chunk_size: i
     assert max(link.sizes) == pytest.approx(chunk_size, rel=0.01)
 
 
+@pytest.mark.parametrize(
+    ("megabits", "chunk_size"),
+    [(10, 64 * KIB), (100, 64 * KIB), (1000, 256 * KIB), (10_000, 512 * KIB)],
+)
+def test_chunks_for_a_nearby_reader_follow_the_rate(megabits: int, chunk_size: int) -> None:
+    link = Link(megabits, round_trip=0.0002)
+    link.add_reader()
+    link.run(500)
+    link.run(500)
+    assert max(link.sizes) == pytest.approx(chunk_size, rel=0.01)
+    assert max(link.delays) < max(0.008, 2.01 * 64 * KIB / link.rate)
+
+
+def test_chunks_shrink_when_the_link_slows_down() -> None:
+    link = Link(10_000, round_trip=0.0002)
+    link.add_reader()
+    link.run(100)
+    link.rate /= 100
+    link.run(5000)
+    link.run(500)
+    assert max(link.sizes) == pytest.approx(64 * KIB, rel=0.01)
+
+
 def test_queue_of_other_traffic_does_not_last() -> None:
     link = Link(50)
     link.add_reader()
