@@ -110,6 +110,13 @@ class FileSystem(ABC):
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         """Write all of ``data`` to the file ``handle`` at ``offset``."""
 
+    def begin_writeback(self, handle: int, offset: int, size: int) -> None:
+        """Let the disk begin to store ``size`` bytes at ``offset`` of the file ``handle``, to shorten the next sync.
+
+        This is only a hint, which makes nothing durable.
+        """
+        return
+
     @abstractmethod
     def fdatasync(self, handle: int) -> None:
         """Flush the data and size of the file ``handle`` to disk."""
@@ -210,7 +217,7 @@ class FileSystem(ABC):
 
     @abstractmethod
     def now_seconds(self) -> float:
-        """Return seconds since the epoch, for rotated file names and META segments."""
+        """Return seconds since the epoch, for rotated file names, META segments and the duration of syncs."""
 
     @abstractmethod
     def host_name(self) -> str:
@@ -244,6 +251,16 @@ def _pread(handle: int, size: int, offset: int) -> bytes:
             raise
         # This is not treated as corruption: it may be transient, and a repair would write to a failing disk.
         raise OSError(errno.EIO, f"{error.strerror}; check or replace the disk. Then, {RESYNC_REMEDY}") from error
+
+
+def _release_pages(handle: int, offset: int, size: int) -> None:
+    """Drop the clean pages of a range from the cache. Linux keeps the dirty ones, and begins to write them.
+
+    A ``size`` of 0 means the rest of the file.
+    """
+    if hasattr(os, "posix_fadvise"):
+        with contextlib.suppress(OSError):
+            os.posix_fadvise(handle, offset, size, os.POSIX_FADV_DONTNEED)
 
 
 def _is_root() -> bool:
@@ -332,9 +349,10 @@ class OsFileSystem(FileSystem):
         return b"".join(parts)
 
     def drop_cache(self, handle: int) -> None:
-        if hasattr(os, "posix_fadvise"):
-            with contextlib.suppress(OSError):
-                os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
+        _release_pages(handle, 0, 0)
+
+    def begin_writeback(self, handle: int, offset: int, size: int) -> None:
+        _release_pages(handle, offset, size)
 
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         written = os.pwrite(handle, data, offset)

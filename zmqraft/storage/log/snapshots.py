@@ -28,13 +28,13 @@ from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file, rotated_paths
 from zmqraft.storage.snapshot.context import SnapshotFormatError
-from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
+from zmqraft.storage.snapshot.snapshot_file import PacedSnapshotWriter, SnapshotFile, SnapshotWriter
 
 logger = get_logger(__name__)
 
 NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"
-#: The bytes of a received snapshot that are written between two syncs. This exceeds the default of `SnapshotWriter`,
+#: The least bytes of a received snapshot between two syncs. This exceeds the default of `SnapshotWriter`,
 #: which protects the log's syncs in another thread. A received snapshot is written by the thread that syncs the log.
 _RECEIVED_SYNC_SIZE: Final = 1 << 20
 
@@ -118,7 +118,7 @@ class LogSnapshots:
     def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         """Return a receiver for a leader's snapshot."""
         path = self._path + _RECEIVED_SUFFIX
-        writer = SnapshotWriter(
+        writer = PacedSnapshotWriter(
             path, index, term, fs=self._fs, context=context, kept_max=0, sync_size=_RECEIVED_SYNC_SIZE
         )
         return _Receiver(writer, size)

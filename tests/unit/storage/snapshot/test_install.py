@@ -153,12 +153,30 @@ def test_open_removes_partial_snapshots() -> None:
         log.begin_receive(31, 2, 9, CONTEXT)
 
 
-def test_received_data_is_synced_incrementally(disk: ProbeFileSystem, log: FileLog) -> None:
-    data = Random(1).randbytes(3 << 20)
+@pytest.mark.parametrize(
+    ("sync_seconds", "synced_mebibytes"),
+    [
+        pytest.param([0.03] * 3, [1, 2, 3], id="slow disk"),
+        pytest.param([0.001] * 9, [1, 3, 6, 10, 15, 21, 28, 36, 44], id="fast disk"),
+        pytest.param([0.001, 0.001, 0.001, 0.04, 1, 1], [1, 3, 6, 10, 12, 13], id="disk slows down"),
+    ],
+)
+def test_received_data_is_synced_incrementally(
+    disk: ProbeFileSystem,
+    log: FileLog,
+    monkeypatch: pytest.MonkeyPatch,
+    sync_seconds: list[float],
+    synced_mebibytes: list[int],
+) -> None:
+    data = Random(1).randbytes(1 << 20) * synced_mebibytes[-1]
     receiver = log.begin_receive(30, 2, len(data), CONTEXT)
-    for at in range(0, len(data), 1 << 16):
-        receiver.write(data[at : at + (1 << 16)])
-    assert disk.calls().count(("fdatasync", "/data/snap.received.tmp")) == 3
+    offsets: list[int] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(disk, "fdatasync", lambda _: offsets.append(receiver.offset))
+        patch.setattr(disk, "now_seconds", lambda: sum(sync_seconds[: len(offsets)]))
+        for at in range(0, len(data), 1 << 16):
+            receiver.write(data[at : at + (1 << 16)])
+    assert offsets == [size << 20 for size in synced_mebibytes]
     log.install(receiver.finish())
     opened = SnapshotFile.open("/data/snap", fs=disk)
     assert b"".join(opened.chunks()) == data
