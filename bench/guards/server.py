@@ -20,7 +20,7 @@ def rows(directory: Path) -> list[tuple[str, float, float]]:
     sparse = _opening_cost(directory / "sparse.rlog", 100)
     return [
         ("Python passes over the table to open a full log file", 0.5, full),
-        ("Python passes over the table to open a sparse log file", 0.5, sparse),
+        ("Python passes over the table to open a sparse log file", 0.3, sparse),
     ]
 
 
