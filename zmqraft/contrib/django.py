@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import hmac
 import pickle
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -14,6 +15,7 @@ from django.contrib.sessions.backends import cache as cache_sessions
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.crypto import salted_hmac
+from django.utils.encoding import force_bytes
 
 from zmqraft.contrib.connection import BATCH_COUNT, Connection, delete_all, stored_key
 from zmqraft.errors import ConfigurationError, ZmqRaftError
@@ -26,12 +28,19 @@ __all__ = ["RaftCache", "SessionStore"]
 _SIGNATURE_SIZE: Final = 32
 
 
+@functools.lru_cache
+def _keyed_hmac(secret: bytes) -> hmac.HMAC:
+    """Return an HMAC without a message, for copying. Deriving its key takes longer than signing a typical value."""
+    # The salt is part of the stored format. It must stay the same, whatever this module is called.
+    return cast(hmac.HMAC, salted_hmac("zmqraft.django", b"", secret, algorithm="sha256"))
+
+
 def _sign(key: str, data: bytes, secret: str | bytes) -> bytes:
     name = key.encode()
+    signer = _keyed_hmac(force_bytes(secret)).copy()
     # The signature covers the key, so that nobody can copy a value, such as an administrator's session, to another key.
-    message = b"%d:%s%s" % (len(name), name, data)
-    # The salt is part of the stored format. It must stay the same, whatever this module is called.
-    return bytes(salted_hmac("zmqraft.django", message, secret, algorithm="sha256").digest())
+    signer.update(b"%d:%s%s" % (len(name), name, data))
+    return signer.digest()
 
 
 def _encode(key: str, value: object) -> int | bytes:
@@ -62,8 +71,9 @@ def _is_valid(key: str, stored: object) -> bool:
         return type(stored) is int
     signature = stored[:_SIGNATURE_SIZE]
     data = stored[_SIGNATURE_SIZE:]
-    secrets = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
-    return any(hmac.compare_digest(signature, _sign(key, data, secret)) for secret in secrets)
+    if hmac.compare_digest(signature, _sign(key, data, settings.SECRET_KEY)):
+        return True
+    return any(hmac.compare_digest(signature, _sign(key, data, secret)) for secret in settings.SECRET_KEY_FALLBACKS)
 
 
 class RaftCache(BaseCache):

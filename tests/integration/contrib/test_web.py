@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from django.contrib.sessions.backends.base import UpdateError
 from django.test import override_settings
+from django.utils.crypto import salted_hmac
 from limits.errors import StorageError
 from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateLimiter
 
@@ -86,6 +89,16 @@ def test_secret_key_rotation(cache: RaftCache) -> None:
         cache.set("new", cache.get("old"))
     with override_settings(SECRET_KEY="new"):
         assert cache.get_many(["old", "new"]) == {"new": "value"}
+
+
+def test_signing_key_is_derived_once(cache: RaftCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    derive = Mock(wraps=salted_hmac)
+    monkeypatch.setattr("zmqraft.contrib.django.salted_hmac", derive)
+    values = {"a": "first", "b": "second"}
+    with override_settings(SECRET_KEY=secrets.token_hex()):
+        cache.set_many(values)
+        assert cache.get_many(values) == values
+    assert derive.call_count == 1
 
 
 def test_aincr_is_atomic_and_keeps_the_deadline(cache: RaftCache) -> None:
