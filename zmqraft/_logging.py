@@ -36,10 +36,15 @@ _CLOSE_WAIT: Final = 1.0
 EXIT_WAIT: Final = 5.0
 #: The C0 and C1 controls other than tab and newline, the Unicode line separators, and the bidirectional overrides.
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+#: The bytes with which none of `_CONTROLS` begins in UTF-8.
+_PLAIN_BYTES: Final = bytes({*b"\t\n", *range(0x20, 0x100)} - {0x7F, 0xC2, 0xE2})
 
 
 def escape_controls(text: str) -> str:
     """Escape the characters that a terminal would interpret, other than tab and newline."""
+    # This is several times faster than a search that finds nothing.
+    if not text.encode("utf-8", "surrogatepass").translate(None, _PLAIN_BYTES):
+        return text
     # These are JSON's own escapes, so a text that is JSON remains valid JSON.
     return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
