@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 _STATUS_NO_MATCH = 1
 #: The number of keys that ``delete --prefix`` deletes per transaction.
 _DELETE_COUNT = 1000
+#: The types that `inspect` returns unchanged.
+_SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
 
 _object_option = click.option(
     "--object", "path", default="KeyValue", metavar="PATH", help="Another store, such as Shop.prices."
@@ -91,7 +93,7 @@ def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
         return _STATUS_NO_MATCH
     output = Output()
     if as_json:
-        output.json({"key": key, "revision": revision, **_json_fields(value)})
+        output.json(_json_record(key, value, revision))
     elif isinstance(value, str | bytes) and not IS_IN_SCRIPT.get():
         output.value(_as_bytes(value))
     else:
@@ -176,11 +178,10 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
     with _client(cluster, path) as client:
         while start is not None:
             items, start, _ = client.query(KeyValue.scan, prefix, start=start)
-            for key, value, revision in items:
-                if as_json:
-                    output.json({"key": key, "revision": revision, **_json_fields(value)})
-                else:
-                    output.line(_as_bytes(key) + b"\t" + _as_bytes(value))
+            if as_json:
+                output.json_lines(_json_record(key, value, revision) for key, value, revision in items)
+            else:
+                output.lines([b"%b\t%b" % (_as_bytes(key), _as_bytes(value)) for key, value, _ in items])
 
 
 @kv.command()
@@ -202,9 +203,10 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
         for number, change in enumerate(KeyValue.watch(client, prefix), start=1):
             value = change.value
             if as_json:
-                record = {"key": change.key, "revision": change.mod_revision}
-                content = {"deleted": True} if value is None else _json_fields(value)
-                output.json({**record, **content})
+                if value is None:
+                    output.json({"key": change.key, "revision": change.mod_revision, "deleted": True})
+                else:
+                    output.json(_json_record(change.key, value, change.mod_revision))
             else:
                 fields = [b"%d" % change.mod_revision, _as_bytes(change.key)]
                 if value is not None:
@@ -264,6 +266,8 @@ def _as_text(data: bytes) -> str | bytes:
 
 def _as_bytes(value: Any) -> bytes:
     """Format a key or value for output. Applications can store other types than text and bytes, which become JSON."""
+    if type(value) is str:
+        return value.encode("utf-8", "backslashreplace")
     if isinstance(value, bytes):
         return value
     rendered = _render(value)
@@ -271,14 +275,27 @@ def _as_bytes(value: Any) -> bytes:
     return text.encode(errors="backslashreplace")
 
 
-def _json_fields(value: Any) -> Mapping[str, Any]:
-    """Return the fields of a value for ``--json``."""
-    return encode_data(value) if isinstance(value, bytes) else {"data": _render(value)}
+def _json_record(key: str, value: Any, revision: int) -> Mapping[str, Any]:
+    """Return the record of a key for ``--json``."""
+    if isinstance(value, bytes):
+        return {"key": key, "revision": revision, **encode_data(value)}
+    return {"key": key, "revision": revision, "data": _render(value)}
 
 
 def _render(value: Any) -> Any:
     """Convert a value as ``zmqraft state`` does."""
-    return inspect(_codec().encode(value))
+    # Plain data is its own result, and the detour through its encoding is slow.
+    return value if _is_plain(value) else inspect(_codec().encode(value))
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value consists only of scalars, lists, and dicts with string keys."""
+    kind = type(value)
+    if kind is dict:
+        return {*map(type, value)} <= {str} and all(map(_is_plain, value.values()))
+    if kind is list:
+        return all(map(_is_plain, value))
+    return kind in _SCALAR_TYPES
 
 
 @functools.cache

@@ -7,13 +7,14 @@ escaped only if the output is a terminal.
 from __future__ import annotations
 
 import base64
-import contextlib
+import errno
 import io
 import json
 import logging
 import math
+import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from itertools import zip_longest
@@ -38,21 +39,21 @@ _COLUMN_GAP = "  "
 _DEPTH_MAX = 100
 #: The largest integer that jq and JavaScript, which parse every number as a float, read exactly.
 _INTEGER_MAX = 2**53 - 1
+#: `json.dumps` would create an encoder for each value, which takes longer than the encoding.
+_ENCODER = json.JSONEncoder(ensure_ascii=False, default=repr)
 
 
-@contextlib.contextmanager
-def _writing() -> Iterator[None]:
-    """Convert write errors into ClickException, except for a broken pipe, on which the command exits silently."""
-    try:
-        yield
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise click.ClickException(f"standard output: {error.strerror or error}") from None
+def _write_error(error: OSError) -> Exception:
+    """Convert a write error into ClickException, except for a broken pipe, on which the command exits silently."""
+    if isinstance(error, BrokenPipeError):
+        return error
+    return click.ClickException(f"standard output: {error.strerror or error}")
 
 
 class Output:
     """A writer for standard output. Its buffer is flushed before each `notice` and at the end of the command.
+
+    For a long output, prefer the methods that take many items, which cost much less per item.
 
     Methods raise BrokenPipeError if the reader has exited, and ClickException for any other write error.
     """
@@ -65,19 +66,31 @@ class Output:
 
     def write(self, data: bytes) -> None:
         """Write bytes: unchanged to a pipe or file, and escaped to a terminal."""
-        if self._is_terminal:
-            data = escape_controls(data.decode(errors="backslashreplace")).encode()
-        self._write(data)
+        self._write(_escape_bytes(data) if self._is_terminal else data)
+
+    def write_all(self, parts: Iterable[bytes]) -> None:
+        """Like `write` for each part."""
+        self._write(b"".join(map(_escape_bytes, parts) if self._is_terminal else parts))
 
     def _write(self, data: bytes) -> None:
-        with _writing():
-            self._stream.write(data)
+        try:
+            # With PYTHONUNBUFFERED, this is a raw stream. It takes only a part if a signal arrives or the disk is full.
+            while (size := self._stream.write(data)) != len(data):
+                if size is None:
+                    raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+                data = data[size:]
+        except OSError as error:
+            raise _write_error(error) from None
 
     def line(self, data: bytes | str) -> None:
         """Write a line, adding the newline if it is missing. In a pipe, non-UTF-8 paths keep their bytes."""
         if isinstance(data, str):
             data = escape_controls(data).encode("utf-8", "surrogateescape")
-        self.write(data if data.endswith(b"\n") else data + b"\n")
+        self.write(data if data[-1:] == b"\n" else data + b"\n")
+
+    def lines(self, lines: Iterable[bytes]) -> None:
+        """Like `line` for each item."""
+        self.write_all([data if data[-1:] == b"\n" else data + b"\n" for data in lines])
 
     def value(self, data: bytes) -> None:
         """Write a command's only result: unchanged to a pipe or file, and as a line to a terminal."""
@@ -89,6 +102,11 @@ class Output:
     def json(self, record: Mapping[str, Any]) -> None:
         """Write one line of JSON, in the form of `portable`."""
         self.line(to_json(portable(record)))
+
+    def json_lines(self, records: Iterable[Mapping[str, Any]]) -> None:
+        """Like `json` for each record."""
+        if text := "\n".join(map(to_json, map(portable, records))):
+            self.line(text)
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.
@@ -119,8 +137,15 @@ class Output:
 
     def flush(self) -> None:
         """Flush the buffer."""
-        with _writing():
+        try:
             self._stream.flush()
+        except OSError as error:
+            raise _write_error(error) from None
+
+
+def _escape_bytes(data: bytes) -> bytes:
+    """Escape control characters, and bytes that are not UTF-8."""
+    return escape_controls(data.decode(errors="backslashreplace")).encode()
 
 
 def _align_ascii(columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None) -> list[str]:
@@ -151,9 +176,9 @@ def _literal(text: str) -> Text:
 
 def to_json(value: object) -> str:
     """Return one line of JSON for people to read: non-ASCII text is not escaped, and bytes are shown as in Python."""
-    text = json.dumps(value, ensure_ascii=False, default=repr)
+    text = _ENCODER.encode(value)
     # Escape lone surrogates, which UTF-8 cannot encode.
-    return text.encode(errors="backslashreplace").decode()
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def portable(value: object) -> Any:
@@ -162,12 +187,13 @@ def portable(value: object) -> Any:
     An integer that a float cannot hold becomes a string, like the ids of timers and jobs. Bytes and floats that are
     not finite are converted by `to_json_value`.
     """
-    if isinstance(value, int) and abs(value) > _INTEGER_MAX:
-        return str(value)
-    if isinstance(value, Mapping):
-        return {key: portable(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [portable(item) for item in value]
+    if isinstance(value, int):
+        return str(value) if abs(value) > _INTEGER_MAX else value
+    # Most items are text, for which a call would be the main cost. The test for `Mapping` is slow, so it comes last.
+    if isinstance(value, (list, tuple)):
+        return [item if type(item) is str else portable(item) for item in value]
+    if isinstance(value, (dict, Mapping)):
+        return {key: item if type(item) is str else portable(item) for key, item in value.items()}
     return to_json_value(value)
 
 

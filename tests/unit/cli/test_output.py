@@ -8,9 +8,11 @@ import logging
 import math
 import random
 import sys
+from typing import Any
 
 import pytest
 
+from zmqraft._logging import _CONTROLS, escape_controls
 from zmqraft.cli.commands import run_command
 from zmqraft.cli.output import JsonFormatter, Output, encode_data, notice
 
@@ -54,6 +56,41 @@ def test_plain_table_equals_that_of_rich(
     plain = print_tables()
     monkeypatch.setattr("zmqraft.cli.output._align_ascii", lambda *_: [])
     assert plain == print_tables()
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_many_items_print_like_single_ones(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.cli.output.is_terminal", lambda: is_terminal)
+    parts = [HOSTILE.encode(), b"", b"\n", b"a\n\n", b"\xc2", b"\x9b"]
+    records = [{"key": HOSTILE}, {}, {"numbers": [2**60, math.inf], "text": "\udc80\x7f\n"}]
+    cases: list[tuple[Any, Any, Any]] = [
+        (Output.write, Output.write_all, parts),
+        (Output.line, Output.lines, parts),
+        (Output.json, Output.json_lines, records),
+    ]
+    for write_one, write_many, items in cases:
+        monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(buffer := io.BytesIO()))
+        for item in items:
+            write_one(Output(), item)
+        expected = buffer.getvalue()
+        write_many(Output(), [])
+        write_many(Output(), items)
+        assert buffer.getvalue() == expected * 2
+
+
+def test_partial_write_is_continued(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Unbuffered(io.BytesIO):
+        def write(self, data: Any) -> int:
+            return super().write(data[:3])
+
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(buffer := Unbuffered()))
+    Output().line("more than three")
+    assert buffer.getvalue() == b"more than three\n"
+
+
+def test_each_control_character_is_escaped_on_its_own() -> None:
+    characters = [*map(chr, range(0x10000))]
+    assert [each for each in characters if escape_controls(each) != each] == _CONTROLS.findall("".join(characters))
 
 
 def test_json_is_exact_in_every_parser(capsys: pytest.CaptureFixture[str]) -> None:

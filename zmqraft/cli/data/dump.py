@@ -14,7 +14,7 @@ from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, decode_msgpack, encode_data, notice, to_json_value
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import CorruptionError, shown
-from zmqraft.protocol import LogEntry
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.log.index_file import IndexFile
@@ -26,6 +26,8 @@ from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
 
 _SNAPSHOT_READ_SIZE = 1 << 16
+#: The name of an enum's member is slow to look up.
+_TYPE_NAMES = {each: each.name for each in EntryType}
 
 #: The first and last index of each range, in ascending order and without overlaps.
 _Ranges = tuple[tuple[int, int], ...]
@@ -110,6 +112,13 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
     return dumper.status
 
 
+def _msgpack_or_hex(data: bytes) -> str:
+    try:
+        return json.dumps(decode_msgpack(data))
+    except ValueError:
+        return data.hex()
+
+
 class _Dumper:
     """Prints entries, snapshots and state records in the selected format."""
 
@@ -170,21 +179,33 @@ class _Dumper:
                     self.output.json({"index": found.index, "offset": found.offset, "error": str(found)})
                 self.report_error(str(found))
             else:
-                for entry in found:
-                    # ``slot`` is None if the entries were verified against stored checksums.
-                    self._write_entry(entry, verified=slot is None)
+                # ``slot`` is None if the entries were verified against stored checksums.
+                self._write_entries(found, verified=slot is None)
         file.release()
 
-    def _write_entry(self, entry: LogEntry, verified: bool) -> None:
-        name = entry.type.name
+    def _write_entries(self, entries: EntryBatch, verified: bool) -> None:
         if self._as_json:
-            record = {"index": entry.index, "term": entry.term, "type": name, "requestId": entry.request_id.hex()}
-            self.output.json({**record, "checksum": verified, **self._data(entry.data)})
+            self.output.json_lines(self._record(entry, verified) for entry in entries)
         elif self._format == "raw":
-            self.output.write(entry.data)
+            self.output.write_all([entry.data for entry in entries])
         else:
-            data = self._format_data(entry.data)
-            self.output.line(f"{entry.index} {entry.term} {name} {entry.request_id.hex()} {data}")
+            show = _msgpack_or_hex if self._format == "msgpack" else bytes.hex
+            lines = [
+                f"{entry.index} {entry.term} {_TYPE_NAMES[entry.type]} {entry.request_id.hex()} {show(entry.data)}\n"
+                for entry in entries
+            ]
+            # Both formats are printable ASCII.
+            self.output.write("".join(lines).encode())
+
+    def _record(self, entry: LogEntry, verified: bool) -> dict[str, Any]:
+        return {
+            "index": entry.index,
+            "term": entry.term,
+            "type": _TYPE_NAMES[entry.type],
+            "requestId": entry.request_id.hex(),
+            "checksum": verified,
+            **self._data(entry.data),
+        }
 
     def _data(self, data: bytes) -> dict[str, Any]:
         """Return the JSON fields for ``data``."""
@@ -192,12 +213,6 @@ class _Dumper:
             with contextlib.suppress(ValueError):
                 return {"data": decode_msgpack(data), "encoding": self._format}
         return encode_data(data, "text" if self._format == "raw" else "hex")
-
-    def _format_data(self, data: bytes) -> str:
-        if self._format == "msgpack":
-            with contextlib.suppress(ValueError):
-                return json.dumps(decode_msgpack(data))
-        return data.hex()
 
     def dump_snapshot(self, path: str) -> None:
         """Print the data of a snapshot."""
