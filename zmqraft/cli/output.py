@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import errno
 import io
+import itertools
 import json
 import logging
 import math
@@ -39,8 +40,12 @@ _COLUMN_GAP = "  "
 _DEPTH_MAX = 100
 #: The largest integer that jq and JavaScript, which parse every number as a float, read exactly.
 _INTEGER_MAX = 2**53 - 1
+#: The number of records that `Output.json_lines` encodes at once. Many more would not fit into the CPU's cache.
+_GROUP_COUNT = 256
 #: `json.dumps` would create an encoder for each value, which takes longer than the encoding.
 _ENCODER = json.JSONEncoder(ensure_ascii=False, default=repr)
+#: The same for `Output.json_lines`, with NUL in place of the space after each comma.
+_LINES_ENCODER = json.JSONEncoder(ensure_ascii=False, default=repr, separators=(",\0", ": "))
 
 
 def _write_error(error: OSError) -> Exception:
@@ -105,8 +110,13 @@ class Output:
 
     def json_lines(self, records: Iterable[Mapping[str, Any]]) -> None:
         """Like `json` for each record."""
-        if text := "\n".join(map(to_json, map(portable, records))):
-            self.line(text)
+        # One call of the encoder is much faster than one for each record. `portable` leaves no NaN, and JSON escapes
+        # each NUL in a string, so a NaN between two separators can only be the end of a line.
+        remaining = map(portable, records)
+        while group := [*itertools.islice(remaining, _GROUP_COUNT)]:
+            values = [value for record in group for value in (math.nan, record)]
+            text = _LINES_ENCODER.encode(values[1:]).replace(",\0NaN,\0", "\n").replace("\0", " ")
+            self.line(_escape_surrogates(text[1:-1]))
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.
@@ -176,8 +186,11 @@ def _literal(text: str) -> Text:
 
 def to_json(value: object) -> str:
     """Return one line of JSON for people to read: non-ASCII text is not escaped, and bytes are shown as in Python."""
-    text = _ENCODER.encode(value)
-    # Escape lone surrogates, which UTF-8 cannot encode.
+    return _escape_surrogates(_ENCODER.encode(value))
+
+
+def _escape_surrogates(text: str) -> str:
+    """Escape lone surrogates, which UTF-8 cannot encode."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 

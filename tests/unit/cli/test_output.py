@@ -62,7 +62,7 @@ def test_plain_table_equals_that_of_rich(
 def test_many_items_print_like_single_ones(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.cli.output.is_terminal", lambda: is_terminal)
     parts = [HOSTILE.encode(), b"", b"\n", b"a\n\n", b"\xc2", b"\x9b"]
-    records = [{"key": HOSTILE}, {}, {"numbers": [2**60, math.inf], "text": "\udc80\x7f\n"}]
+    records = [{"key": HOSTILE}, {}, {"numbers": [2**60, math.nan, 1], "text": "\udc80\x7f\n,\0NaN,\0"}]
     cases: list[tuple[Any, Any, Any]] = [
         (Output.write, Output.write_all, parts),
         (Output.line, Output.lines, parts),
