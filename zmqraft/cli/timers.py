@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, NamedTuple
 
 import click
 
-from zmqraft.backup.replay import state_before
-from zmqraft.cli.history_source import backup_option, open_history
+from zmqraft.backup.excerpt import Excerpt
+from zmqraft.cli.history_source import backup_option, open_state
 from zmqraft.cli.options import CONCURRENT_CALLS, ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output, to_json
 from zmqraft.cli.state import render_time, render_value
@@ -19,7 +20,7 @@ from zmqraft.replicated.client import reset_time
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.objects import ClassCommand
 from zmqraft.replicated.store.records import Store, within
-from zmqraft.replicated.store.timers import FAILED, PROBLEMS, TIMERS, TimerRecord, list_timers
+from zmqraft.replicated.store.timers import FAILED, PROBLEMS, TIMERS, TimerRecord, list_timers, record_keys
 
 _ids_argument = click.argument("timer_ids", metavar="ID...", type=click.IntRange(min=1), nargs=-1, required=True)
 
@@ -50,8 +51,7 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
     no longer retried. It is "waiting" if the code of the leader cannot run it, or if it needs space.
     Requires the reader role.
     """
-    with open_history(cluster, backup) as steps:
-        store = state_before(steps, revision=None)  # The latest state.
+    with open_state(cluster, backup, partial(_load, states=states)) as store:
         selected = [each for each in _timers_of(store) if not states or each.state in states]
         selected.sort(key=_due_order)
         output = Output()
@@ -131,6 +131,18 @@ def _due_order(timer: _ListedTimer) -> tuple[float, int]:
     """Return the sort key of a timer. The timers of leases have no due time, and come last."""
     due_us = timer.record.due_us
     return (math.inf if due_us is None else due_us), timer.id
+
+
+def _load(excerpt: Excerpt, states: Sequence[str]) -> None:
+    """Load the timers that may be in one of the states, or all timers if there are no states."""
+    if not states or "failed" in states:
+        excerpt.load([FAILED])
+    if not states or "scheduled" in states:
+        excerpt.load([TIMERS])
+    else:
+        indexes = [PROBLEMS[state] for state in states if state != "failed"]
+        excerpt.load(indexes)
+        excerpt.load_keys(TIMERS, {key for name in indexes for key in record_keys(excerpt.store.space(name))})
 
 
 def _timers_of(store: Store) -> Iterator[_ListedTimer]:

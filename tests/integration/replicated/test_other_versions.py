@@ -109,7 +109,7 @@ def test_newer_entry_is_refused_by_observer_cli_and_restart(
         observer.refresh()
     assert observer._node.replica.failure_count == 0
 
-    assert_refused(command_line(single, "state"))
+    assert_refused(command_line(single, "history"))
     assert_refused(command_line(single, "backup", single.directory / "backup"))
     assert [*single.directory.glob("*backup*")] == []
     assert_start_is_refused(single)
@@ -134,7 +134,7 @@ def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypat
     with monkeypatch.context() as patch:
         patch.setattr(member, "SNAPSHOT_MAGIC", newer(member.SNAPSHOT_MAGIC))
         peer._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
-    assert_refused(command_line(single, "state"))
+    assert_refused(command_line(single, "history"))
     assert_start_is_refused(single)
 
 

@@ -18,6 +18,8 @@ from zmqraft.replicated.store.objects import Timer
 from zmqraft.replicated.store.records import Store
 
 STATES: Final = ("delayed", "ready", "undecodable", "running", "dead")
+#: The tables that `list_jobs` reads. Their keys are job ids.
+JOB_TABLES: Final = ("_dead", "_jobs", "_payloads", "_tracebacks")
 #: The number of running jobs that the status examines, oldest first.
 _RUNNING_COUNT_MAX: Final = 100
 
@@ -68,6 +70,18 @@ def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes, 
         encoded_traceback = store.space(f"{path}._tracebacks").get(key)
         traceback = _CODEC.decode(encoded_traceback) if encoded_traceback else None
         yield job_id, job, payload, traceback
+
+
+def ids_in_state(store: Store, path: str, state: str) -> Iterator[int]:
+    """Iterate over the ids of the jobs in one of the `STATES`. This reads only the table of that name."""
+    for key, record in store.space(f"{path}._{state}").items():
+        if state == "dead":
+            job_id = decode_key(key)
+        elif state == "running":
+            job_id, _timer = _CODEC.decode(record)
+        else:
+            _ready_us, job_id = decode_key(key)
+        yield job_id
 
 
 def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:

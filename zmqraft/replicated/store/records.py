@@ -49,7 +49,7 @@ _HEAD_SIZE: Final = 32
 #: Approximate size of a part of a snapshot, in bytes. It just fits into one write of a `Compactor`.
 _PART_SIZE: Final = 255 * 1024
 #: A snapshot stores `Space.order` like a separate space, whose name is this prefix and the name of the ordered space.
-_ORDER: Final = "#order."
+ORDER: Final = "#order."
 _MASK: Final = 2**32 - 1
 
 
@@ -228,7 +228,7 @@ class Store(NamedTuple):
             spaces = {name: (space.order is not None, *space[2:]) for name, space in self.spaces.items()}
             yield packer.pack((spaces, *self[1:]))
         trees = {name: space.records for name, space in self.spaces.items()}
-        trees |= {_ORDER + name: space.order for name, space in self.spaces.items() if space.order}
+        trees |= {ORDER + name: space.order for name, space in self.spaces.items() if space.order}
         first_name, last_key = after or ("", b"")
         for name in sorted(name for name in trees if name >= first_name):
             start = last_key + b"\0" if name == first_name else None  # Appending a zero gives the next possible key.
@@ -364,7 +364,7 @@ class SnapshotLoader:
         if not 0 <= next_number < 256**NUMBER_SIZE:
             raise ValueError("invalid header of a space")
         records = self._trees[name]
-        order = self._trees[_ORDER + name]
+        order = self._trees[ORDER + name]
         space = Space(records.build(), order.build() if is_ordered else None, *fields)
         if (records.length, records.checksum & _MASK) != (space.length, space.checksum):
             raise CorruptionError(f"the records of {name} in the snapshot do not match their checksum")
