@@ -92,6 +92,7 @@ class Shape(Kind):
             for base, slot in slots_of(cls)
             if slot not in defaults and "__attrs_attrs__" not in vars(base) and not slot.startswith("__pydantic_")
         ]
+        self._expected_names = frozenset((*defaults, *_NOT_FIELDS))
         self._caches_hash = _caches_hash(cls)
         # A dataclass or attrs class keeps its fields in ordinary attributes. NamedTuples and pydantic models do not.
         uses_attributes = type(self) is Shape
@@ -141,7 +142,7 @@ class Shape(Kind):
             )
             raise RefusedError(TypeError, value, reason)
         for name in (*getattr(value, "__dict__", ()), *self._other_slots):
-            if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
+            if name not in self._expected_names and hasattr(value, name) and not self._is_cache(name):
                 reason = f"{self.name}.{name} is not a field, so it would be lost; declare it as a field"
                 raise RefusedError(TypeError, value, reason)
         parts = self._parts(value)
@@ -165,7 +166,7 @@ class Shape(Kind):
         return self.values_of(value)
 
     def _is_cache(self, name: str) -> bool:
-        return name in _NOT_FIELDS or isinstance(getattr(self.cls, name, None), cached_property)
+        return isinstance(getattr(self.cls, name, None), cached_property)
 
     def _check_count(self, parts: list[Any]) -> None:
         if len(parts) != len(self.stored_names):
