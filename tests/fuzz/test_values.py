@@ -25,7 +25,7 @@ import pydantic
 import pytest
 
 from support.apps import values
-from support.builds import BUILDS
+from support.builds import BUILDS, build_module
 from support.fuzzing import check_cost, fuzz, mutated
 from zmqraft.cli.output import portable
 from zmqraft.errors import DecodeError
@@ -120,6 +120,29 @@ def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> N
             json.dumps(portable(inspect(data)), allow_nan=False)
 
     assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_the_builds_parse_alike(seed: int, fuzz_seconds: float | None) -> None:
+    def draw(random: Random) -> bytes:
+        return random_tree(random) if random.random() < 0.5 else mutated(random, random.choice(RECORDS), RECORDS)
+
+    def parsed(build: str, data: Any) -> str:
+        try:
+            return repr(build_module("packing", build).parse_value(data, layout.Parsed, Registry))
+        except ValueError as error:
+            return str(error)
+
+    def check(data: Any) -> None:
+        assert len({parsed(build, data) for build in BUILDS}) == 1
+
+    assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_the_cache_of_headers_is_limited() -> None:
+    codec = Codec([], OTHERS)
+    for name in ["long" * 1000, *map(str, range(1000))]:
+        assert codec.decode(instance(f"Box\ncontent\n{name}", 1, 2)).content == 1
+    assert 0 < sum(len(header) for header, _ in codec.registry._parsed_headers) < 4000
 
 
 def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:

@@ -174,7 +174,7 @@ class Cursor:
         return self.take(size) if tag == BYTES else _CONSTANTS[tag]
 
     def parse(self, depth: int = DEPTH_MAX) -> Any:
-        """Read a scalar or a `Parsed`."""
+        """Read a scalar or a `Parsed`. ``_Decoder.parse`` in ``packing.pyx`` is the compiled version."""
         tag, count = self.head()
         if tag < LIST:
             return self.scalar(tag, count)
