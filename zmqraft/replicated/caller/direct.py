@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import zmq
 
+from zmqraft._process import check_interpreter
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.io_thread import IoThread, ThreadWaiter
@@ -351,6 +352,10 @@ class CallThread(IoThread):
     def __init__(self, session: CallSession, options: ClientOptions) -> None:
         super().__init__(session, options)
         self.direct_path = BlockingPath(self, session)
+
+    def check(self) -> None:
+        # The channel has already checked the process, which takes a system call.
+        check_interpreter()
 
     def check_can_wait(self) -> None:
         if threading.current_thread() is self._thread:
