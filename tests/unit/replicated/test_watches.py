@@ -6,11 +6,13 @@ import contextlib
 import itertools
 import math
 import operator
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -610,3 +612,57 @@ def test_close_does_not_affect_watch_with_same_request(cluster: WatchedLog) -> N
     cluster.write({"a": 1})
     cluster.now += WATCH_WAIT
     assert next(other).value == 1
+
+
+def test_watchers_without_position_share_one_page(cluster: WatchedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each waiter for a lock starts at its own revision. Decoding the log for each would take quadratic time."""
+    revisions = [cluster.write({f"{number}/": 0}) for number in range(100)]
+    cluster.write({f"{number}/": 1 for number in range(100)})
+    decode = Mock(wraps=entries.decode)
+    monkeypatch.setattr(entries, "decode", decode)
+    # Each round has time for only one group.
+    monkeypatch.setattr(watches, "_SLICE_SECONDS", 1e-9)
+    ticks = itertools.count()
+    cluster._watches._now = lambda: next(ticks) * 1e-6
+    frames: list[bytes] = []
+    cluster._watches._respond = lambda request, frame, is_last: frames.append(frame)
+    for number, revision in enumerate(revisions):
+        start, stop, _ = key_bounds(f"{number}/", None, None)
+        watch = messages.WatchTable(SPACE, start, stop, revision)
+        cluster._watches.add(cast(Any, SimpleNamespace(caller=READER)), watch)
+    cluster.run()
+    received = [change for frame in frames for change in messages.decode_response([frame]).value[2]]
+    assert received == [(cluster.revision, encode_key(f"{number}/"), CODEC.encode(1)) for number in range(100)]
+    assert decode.call_count <= 101
+
+
+def test_change_does_not_visit_other_watchers(cluster: WatchedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    watchers = [cluster.watch(f"{number}/", timeout=0.001) for number in range(100)]
+    assert not any(map(drain, watchers))
+    search = Mock(wraps=bisect_left)
+    monkeypatch.setattr(watches, "bisect_left", search)
+    cluster.write({"0/": 1, "99/": 2})
+    cluster.run()
+    assert (next(watchers[0]).value, next(watchers[99]).value) == (1, 2)
+    assert search.call_count <= 4
+
+
+def test_index_finds_every_range_of_a_key() -> None:
+    keys = [bytes(each) for length in range(4) for each in itertools.product([0, 1, 2, 255], repeat=length)]
+    ranges = [(start, stop) for start in keys for stop in [*keys, None]]
+    index = watches._RangeIndex()
+    index.update(ranges)
+    for key in keys:
+        expected = {(start, stop) for start, stop in ranges if start <= key and (stop is None or key < stop)}
+        assert expected <= set(index.near([(1, key, None)])) < set(ranges)
+
+
+def test_watcher_that_joins_an_indexed_group_gets_its_change(cluster: WatchedLog) -> None:
+    watchers = []
+    for number in range(10):
+        watchers.append(cluster.watch(f"{number}/", timeout=0.001))
+        assert not drain(watchers[-1])
+        cluster.write({"other": number})
+    for number, watcher in enumerate(watchers):
+        revision = cluster.write({f"{number}/": number})
+        assert summary(drain(watcher)) == [(revision, f"{number}/", number)]
