@@ -49,6 +49,8 @@ _GIVE_UP_AT: Final = 0.8
 #: The maximum seconds between the renewals of a lock. A renewal is also how a holder learns that an admin has broken
 #: its lock. Holders do not watch for that, because many watches would use up the caller's quota of pending reads.
 _LOCK_RENEWAL_INTERVAL_MAX: Final = 2.5
+#: A waiter renews early by up to this fraction of its interval, so that the renewals of many waiters share a batch.
+_RENEWAL_GRID: Final = 1 / 8
 #: Seconds before a failed request is retried.
 _RETRY_DELAY: Final = 0.05
 #: Seconds between two checks of the clock in `LeaseKeeper.wait_lost`. One long sleep could end too late, because timers
@@ -210,6 +212,8 @@ class LeaseKeeper:
 
     def stop(self) -> None:
         """Stop using the lease, and release it in the background."""
+        # The holder may be gone before the session's thread runs `_stop`. `object()` never returns None.
+        self._holder = object
         self._fail(LeaseLostError("it was released"))
         self._driver.post(self._stop)
 
@@ -419,8 +423,11 @@ class LeaseKeeper:
         left_when_due = ttl - interval
         while True:
             # Sleep until the next renewal is due.
-            yield driver.now() + max(self.expires_in - left_when_due, 0)
-            if self.is_abandoned and not self._is_stopped:
+            due_at = driver.now() + max(self.expires_in - left_when_due, 0)
+            if is_queued:
+                due_at -= due_at % (_RENEWAL_GRID * interval)
+            yield due_at
+            if self.is_abandoned:
                 logger.warning(
                     "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
                     self._subject,

@@ -527,3 +527,46 @@ def test_rejects_invalid_request(cluster: LeaseCluster, arguments: dict[str, Any
 def test_name_of_builtin_object_is_reserved() -> None:
     with pytest.raises(ValueError, match="reserved"):
         catalog_of({LOCKS: Locks()})
+
+
+def test_released_lease_is_not_reported_as_abandoned(cluster: LeaseCluster) -> None:
+    """Its ``with`` statement may end, and a renewal be due, before the session's thread has handled the release."""
+    _, keeper = cluster.holder()
+    keeper._holder = lambda: None
+    keeper.stop()
+    assert not keeper.is_abandoned
+
+
+def test_waiters_renew_at_shared_times(cluster: LeaseCluster) -> None:
+    """So that the renewals of many waiters in one process share a batch."""
+    cluster.holder()
+    waiters = []
+    for _ in range(20):
+        waiters.append(cluster.lock())
+        cluster.run(STEP)
+    wake_times = set()
+    for _ in range(round(TTL / STEP)):
+        cluster.run(STEP)
+        wake_times |= {waiter.session.sleeping.wake_at for waiter in waiters}
+    assert len([at for at in wake_times if cluster.now - TTL / 4 < at <= cluster.now]) <= 8
+
+
+def test_tasks_wake_in_order_and_ended_sleeps_are_freed() -> None:
+    session = CallSession([("a", "tcp://127.0.0.1:1")], b"")
+    woken = []
+
+    def sleep(until: float) -> Generator[float, None, None]:
+        yield until
+        woken.append(until)
+
+    tasks = [session.spawn(sleep(until)) for until in range(100, 0, -1)]
+    session.tick(0)
+    for task in tasks[1:-3]:
+        task.cancel()
+    assert len(session.sleeping._heap) <= 8
+    session.tick(2)
+    assert (woken, session.sleeping.wake_at) == ([1, 2], 3)
+    tasks[0].wake()
+    session.tick(2)
+    session.tick(200)
+    assert woken == [1, 2, 100, 3]
