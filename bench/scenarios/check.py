@@ -26,6 +26,7 @@ from typing import Any, Final
 import click
 
 from bench import CHECKOUT
+from bench.guards import output, reads, server, state, submit, watch
 from bench.harness.cluster import BenchmarkCluster
 from bench.harness.loadgen import Load, ZmqCluster
 from bench.harness.options import scenario
@@ -71,6 +72,8 @@ CALLS: Final = {
     "query through Client": (KeyValueServer, "get"),
 }
 STREAMING: Final = ("producing", "reading a backlog")
+#: The modules with further limits, one for each interface.
+GUARDS: Final = (reads, submit, watch, output, state, server)
 _ENTRY_COUNT: Final = 30_000
 _IN_FLIGHT: Final = 1000
 _CALL_COUNT: Final = 5000
@@ -89,7 +92,7 @@ def check(directory: Path, refresh: str | None) -> None:
     zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store, to producing, and to
     reading a backlog. Each ratio must reach 60% of its value in bench/ratios.json, in one of four attempts. Also limits
     the Python calls per operation, which `python -m bench calls` lists, the commands per job, the applier's batches per
-    put, and the delayed commit notices of a follower that writes.
+    put, the delayed commit notices of a follower that writes, and the costs in bench/guards.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -129,6 +132,8 @@ def check_counts(directory: Path) -> list[str]:
         ("applier's batches per put", 0.4, batches_per_put(directory)),
         ("fraction of a follower's writes with a delayed commit notice", 0.25, delayed_follower_writes(directory)),
     ]
+    for guard in GUARDS:
+        rows += guard.rows(directory)
     for keys in (False, True):
         for operation, roles in count_calls(directory, LIMITS, keys=keys).items():
             for role, limit in LIMITS[operation].items():

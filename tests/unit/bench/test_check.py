@@ -73,9 +73,11 @@ def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr(check, "commands_per_job", lambda _: 2)
     monkeypatch.setattr(check, "batches_per_put", lambda _: 1)
     monkeypatch.setattr(check, "delayed_follower_writes", lambda _: 1)
+    monkeypatch.setattr(check, "GUARDS", [Mock(rows=lambda _: [("within", 2, 2), ("beyond", 2, 3)])])
     assert check.check_counts(tmp_path) == [
         "commands per job in a backlog: 2.00 exceeds 1.1",
         "applier's batches per put: 1.00 exceeds 0.4",
         "fraction of a follower's writes with a delayed commit notice: 1.00 exceeds 0.25",
+        "beyond: 3.00 exceeds 2",
         "follower's Python calls per put, with keys: 36.00 exceeds 35",
     ]
