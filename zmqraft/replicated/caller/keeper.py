@@ -212,8 +212,6 @@ class LeaseKeeper:
 
     def stop(self) -> None:
         """Stop using the lease, and release it in the background."""
-        # The holder may be gone before the session's thread runs `_stop`. `object()` never returns None.
-        self._holder = object
         self._fail(LeaseLostError("it was released"))
         self._driver.post(self._stop)
 
@@ -427,11 +425,13 @@ class LeaseKeeper:
             if is_queued:
                 due_at -= due_at % (_RENEWAL_GRID * interval)
             yield due_at
-            if self.is_abandoned:
-                logger.warning(
-                    "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
-                    self._subject,
-                )
+            if self.is_abandoned and not self._is_stopped:
+                # After a release, the holder may be gone before this thread runs `_stop`.
+                if self._error is None:
+                    logger.warning(
+                        "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
+                        self._subject,
+                    )
                 self.stop()
             if self.loss() is not None or self._is_queued != is_queued:
                 return

@@ -7,6 +7,7 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,8 @@ from support.clusters.embedded import EmbeddedCluster, Item, Shop
 from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S
 from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch, command
+from zmqraft.replicated.watch import filter_contents
+from zmqraft.testing import MemoryPeer
 
 KINDS = ("peer", "observer", "client")
 
@@ -258,3 +261,15 @@ def test_key_never_vanishes_during_put(single: EmbeddedCluster) -> None:
             values.add(kv.get("flag"))
         writer.result()
     assert None not in values
+
+
+def test_watch_loses_nothing_if_it_is_interrupted_while_it_decodes_its_contents() -> None:
+    with MemoryPeer(kv := KeyValue()) as peer:
+        peer.apply(kv.update, dict.fromkeys("abc", "old"))
+        watch = kv.watch(peer, timeout=WAIT_TIMEOUT_S)
+        filter_contents(watch, Mock(side_effect=[True, KeyboardInterrupt, True, True, True]))
+        with pytest.raises(KeyboardInterrupt):
+            next(watch)
+        peer.apply(kv.put, "a", "new")
+        assert take(watch, 1) == [("a", "old")]
+        assert take(watch, 3) == [("b", "old"), ("c", "old"), ("a", "new")]

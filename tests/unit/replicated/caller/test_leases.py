@@ -529,12 +529,17 @@ def test_name_of_builtin_object_is_reserved() -> None:
         catalog_of({LOCKS: Locks()})
 
 
-def test_released_lease_is_not_reported_as_abandoned(cluster: LeaseCluster) -> None:
+def test_released_lease_is_not_reported_as_abandoned(
+    cluster: LeaseCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its ``with`` statement may end, and a renewal be due, before the session's thread has handled the release."""
     _, keeper = cluster.holder()
     keeper._holder = lambda: None
+    monkeypatch.setattr(keeper, "_stop", lambda _: None)
     keeper.stop()
-    assert not keeper.is_abandoned
+    cluster.run(TTL)
+    assert "releasing" not in caplog.text
+    assert keeper.is_abandoned  # Otherwise, asyncio would cancel a task that has left the block.
 
 
 def test_waiters_renew_at_shared_times(cluster: LeaseCluster) -> None:
