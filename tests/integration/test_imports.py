@@ -39,6 +39,11 @@ def test_client_does_not_import_the_server(tmp_path: Path, code: str, unused: st
     assert imported_by(code, tmp_path, unused) == []
 
 
+def test_client_of_objects_imports_neither_log_clients_nor_recipes(tmp_path: Path) -> None:
+    unused = r"zmqraft\.(client\.(clients|io\.base|session\.subscription)|replicated\.recipes)"
+    assert imported_by("from zmqraft import Client, Replicated", tmp_path, unused) == []
+
+
 @pytest.mark.parametrize(
     ("command", "unused"),
     [
@@ -97,7 +102,16 @@ def test_running_peer_imports_nothing(tmp_path: Path, program: str) -> None:
 
 @pytest.mark.quick("zmqraft")
 @pytest.mark.parametrize(
-    "name", ["zmqraft", "zmqraft.api", "zmqraft.asyncio", "zmqraft.replicated", "zmqraft.server", "zmqraft.utils"]
+    "name",
+    [
+        "zmqraft",
+        "zmqraft.api",
+        "zmqraft.asyncio",
+        "zmqraft.client",
+        "zmqraft.replicated",
+        "zmqraft.server",
+        "zmqraft.utils",
+    ],
 )
 def test_lazy_exports_act_like_others(name: str) -> None:
     package = importlib.import_module(name)

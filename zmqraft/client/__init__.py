@@ -5,22 +5,27 @@
 
 from __future__ import annotations
 
-from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.clients import (
-    EntriesStream,
-    ZmqProtocolSocket,
-    ZmqRaftClient,
-    ZmqRaftPeerClient,
-    ZmqRaftPeerSub,
-    ZmqRaftProducer,
-    ZmqRaftSubscriber,
-)
-from zmqraft.client.io.sockets import ZmqSocketBase
-from zmqraft.client.session.requests import ClusterInfo, LogInfo, SessionCounters
-from zmqraft.protocol.entries_flow import SnapshotChunk
+from typing import TYPE_CHECKING
 
-#: An alias, because zmq-raft documents the name `ZmqSocketBase` but exports ``ZmqBaseSocket``.
-ZmqBaseSocket = ZmqSocketBase
+from zmqraft._lazy import export_lazily, names_in
+
+if TYPE_CHECKING:
+    from zmqraft.client.arguments import ClientOptions
+    from zmqraft.client.clients import (
+        EntriesStream,
+        ZmqProtocolSocket,
+        ZmqRaftClient,
+        ZmqRaftPeerClient,
+        ZmqRaftPeerSub,
+        ZmqRaftProducer,
+        ZmqRaftSubscriber,
+    )
+    from zmqraft.client.io.sockets import ZmqSocketBase
+    from zmqraft.client.session.requests import ClusterInfo, LogInfo, SessionCounters
+    from zmqraft.protocol.entries_flow import SnapshotChunk
+
+    #: An alias, because zmq-raft documents the name `ZmqSocketBase` but exports ``ZmqBaseSocket``.
+    ZmqBaseSocket = ZmqSocketBase
 
 __all__ = [
     "ClientOptions",
@@ -38,3 +43,16 @@ __all__ = [
     "ZmqRaftSubscriber",
     "ZmqSocketBase",
 ]
+
+# A client of replicated objects needs only the session and the I/O thread of this package.
+export_lazily(
+    globals(),
+    {
+        **names_in("zmqraft.client.clients", *__all__),  # The next lines override this for the other names.
+        **names_in("zmqraft.client.arguments", "ClientOptions"),
+        **names_in("zmqraft.client.io.sockets", "ZmqSocketBase"),
+        **names_in("zmqraft.client.session.requests", "ClusterInfo", "LogInfo", "SessionCounters"),
+        **names_in("zmqraft.protocol.entries_flow", "SnapshotChunk"),
+        "ZmqBaseSocket": "zmqraft.client.io.sockets:ZmqSocketBase",
+    },
+)

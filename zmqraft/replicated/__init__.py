@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from zmqraft._lazy import export_lazily, names_in
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
-from zmqraft.replicated.recipes.key_value import Item, KeyValue, Page
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from zmqraft.config.settings import ObjectLimits
     from zmqraft.replicated.peer import Observer, Peer
     from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
+    from zmqraft.replicated.recipes.key_value import Item, KeyValue, Page
 
 __all__ = [
     "Change",
@@ -56,12 +56,13 @@ __all__ = [
     "unknown_fields",
 ]
 
-# A blocking `Client` needs neither the server, nor its settings, nor asyncio.
+# A blocking `Client` needs neither the server, nor its settings, nor asyncio, nor every recipe.
 export_lazily(
     globals(),
     {
         **names_in("zmqraft.config.settings", "ObjectLimits"),
         **names_in("zmqraft.replicated.peer", "Observer", "Peer"),
         **names_in("zmqraft.replicated.recipes.job_queue", "Delivery", "Job", "JobQueue"),
+        **names_in("zmqraft.replicated.recipes.key_value", "Item", "KeyValue", "Page"),
     },
 )

@@ -19,7 +19,7 @@ import time
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 
 import zmq
 
@@ -27,11 +27,13 @@ from zmqraft._logging import get_logger
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
-from zmqraft.client.session.subscription import Receiver
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.contexts import ClientContext, start_context
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
+
+if TYPE_CHECKING:
+    from zmqraft.client.session.subscription import Receiver
 
 logger = get_logger("zmqraft.client")
 
