@@ -120,3 +120,8 @@ def test_lazy_exports_act_like_others(name: str) -> None:
     assert pickle.loads(pickle.dumps(classes)) == classes
     with pytest.raises(AttributeError, match=f"'{name}' has no attribute 'Typo'"):
         _ = package.Typo
+
+
+def test_package_of_objects_imports_none_of_its_modules(tmp_path: Path) -> None:
+    """Python locks a module before it imports the package. If the package waited for that lock, threads would fail."""
+    assert imported_by("import zmqraft.replicated", tmp_path, rf"{OBJECTS}\.") == []
