@@ -19,7 +19,7 @@ import msgpack
 
 from zmqraft.backup.download import Report, Source, confirmed_read
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import RequestError, ZmqRaftError
+from zmqraft.errors import RequestError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.caller.calls import channel_of
 from zmqraft.replicated.client import Client
@@ -180,10 +180,11 @@ def _trees_of(space_headers: Mapping[str, Any]) -> list[str]:
     return sorted(names)
 
 
-def read_excerpt(cluster: Source, select: Callable[[Excerpt], None], report: Report = lambda *_: None) -> Store:
+def read_excerpt(cluster: Source, select: Callable[[Excerpt], None], report: Report = lambda *_: None) -> Store | None:
     """Return the records that ``select`` loads, from a state with everything that was committed before this call.
 
-    If the leader changes meanwhile, ``select`` is called again, with a new `Excerpt`.
+    If the leader changes meanwhile, ``select`` is called again, with a new `Excerpt`. Returns None if the leader
+    responds, but does not send its state in time, because those requests wait behind the application's queries.
 
     Raises:
         ZmqRaftError: The cluster does not respond, has no objects, or keeps making the copy start over.
@@ -199,11 +200,15 @@ def read_excerpt(cluster: Source, select: Callable[[Excerpt], None], report: Rep
             return response
 
         for _ in range(_RESTARTS_MAX + 1):
-            with suppress(_StateGoneError):
+            try:
                 excerpt = Excerpt(lambda operation: run(request(operation)), index, report)
                 select(excerpt)
-                excerpt.release()
-                return excerpt.store
+            except _StateGoneError:
+                continue
+            except RequestTimeoutError:
+                return None
+            excerpt.release()
+            return excerpt.store
     raise ZmqRaftError(
         f"reading the state has started over {_RESTARTS_MAX} times, because the leader kept changing or too many "
         "processes were copying its state. Check the cluster with zmqraft status, and try again"

@@ -137,3 +137,11 @@ def test_a_discarded_state_is_read_again(served: Served, monkeypatch: pytest.Mon
     assert printed("jobs", "list", *served.options) == expected
     monkeypatch.setattr(reads.Reads, "_read_state", lambda *_: Response(Status.OK, None))
     assert_fails_in_one_line(run_command("jobs", "list", *served.options), "has started over 5 times")
+
+
+def test_state_is_read_from_the_log_while_queries_occupy_the_leader(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = printed("state", "Shop.prices", *served.options)
+    monkeypatch.setattr(reads.Reads, "_send_state", lambda *_: None)
+    assert printed("state", "Shop.prices", *served.options, "--timeout", "2") == expected
