@@ -136,7 +136,7 @@ def test_each_kind_of_value_has_a_sample() -> None:
 
 def test_each_type_of_key_has_a_sample() -> None:
     assert {type(key) for key in app.KEYS.values()} == {*keys._SUPPORTED}
-    assert {keys.encode_key(key)[:1] for key in app.KEYS.values()} >= {*keys._FROM_INT}
+    assert {keys.encode_key(key)[:1] for key in app.KEYS.values()} >= {*keys.FROM_INT}
 
 
 def test_each_message_has_a_sample() -> None:

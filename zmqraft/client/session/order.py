@@ -8,7 +8,7 @@ updates from the gap on again (go-back-N).
 from __future__ import annotations
 
 import math
-import os
+import secrets
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
@@ -23,7 +23,7 @@ _PAUSE_S: Final = 0.05
 
 def new_client_id() -> int:
     """Return the number by which leaders tell a client from all others. No other client can guess it."""
-    return int.from_bytes(os.urandom(8))  # As `secrets` does, whose import would load OpenSSL.
+    return secrets.randbits(64)
 
 
 class UpdateOrder:
