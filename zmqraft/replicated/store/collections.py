@@ -27,7 +27,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.kernel import Items, KeyDecoder, keys_of, simple_key
+from zmqraft.replicated.store.kernel import Items, KeyDecoder, TableBase, keys_of, simple_key
 from zmqraft.replicated.store.keys import (
     FROM_INT,
     KeyRange,
@@ -43,7 +43,6 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _T = TypeVar("_T")
 
-_MISSING: Final[Any] = object()
 #: The name of the attribute in which an IndexError lists the empty queues that the caller may wait for. The attributes
 #: of an exception are sent to the caller along with it.
 _AWAITED_QUEUES: Final = "_zmqraft_queues"
@@ -133,7 +132,7 @@ class _ItemsView(ItemsView[_K, _V]):
         return map(_KEYS.pair, repeat(items), keys_of(items, reverse=True))
 
 
-class Table(MutableMapping[_K, _V]):
+class Table(TableBase, MutableMapping[_K, _V]):
     """A mapping for state that grows. A command pays only for the items that it touches.
 
     It works like a dict, and iterates in insertion order. `range` and `prefix` read in key order, so a second table can
@@ -148,9 +147,10 @@ class Table(MutableMapping[_K, _V]):
         items: The initial items, as for `dict`.
     """
 
-    __slots__ = ("_items",)
+    __slots__ = ()
     __zmqraft_not_a_value__ = "a Table must be an attribute of a Replicated object; use dict(table) for a copy"
     __pydantic_serializer__ = property(_serializer_of)
+    _lookup_key = staticmethod(lookup_key)
 
     def __init__(self, items: Mapping[_K, _V] | Iterable[tuple[_K, _V]] = (), /) -> None:
         self._items = Items(EMPTY_ORDERED)
@@ -163,11 +163,9 @@ class Table(MutableMapping[_K, _V]):
         encoded = simple_key(key) or lookup_key(key)
         return encoded is not None and encoded in self._items
 
-    def __getitem__(self, key: _K) -> _V:
-        encoded = simple_key(key) or lookup_key(key)
-        if encoded is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
-            raise KeyError(key)
-        return value  # type: ignore[no-any-return]
+    if TYPE_CHECKING:
+
+        def __getitem__(self, key: _K) -> _V: ...
 
     def __setitem__(self, key: _K, value: _V) -> None:
         self._items.set(encoded := simple_key(key) or encode_key(key), value)
@@ -207,8 +205,7 @@ class Table(MutableMapping[_K, _V]):
     def get(self, key: _K, default: _V | _T) -> _V | _T: ...
     def get(self, key: _K, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        encoded = simple_key(key) or lookup_key(key)
-        return default if encoded is None else self._items.get(encoded, default)
+        return self._lookup(key, default)
 
     def keys(self) -> _KeysView[_K]:
         """Return a view of the keys, in insertion order."""
@@ -527,7 +524,7 @@ def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Callable[[], 
 
 def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:
     """Return a `Table` or `Queue` for stored items."""
-    collection = object.__new__(cls)
+    collection = cls.__new__(cls)
     collection._items = items
     if type(collection) is Queue:
         positions = map(decode_key, items.space.keys())

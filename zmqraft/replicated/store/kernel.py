@@ -22,6 +22,7 @@ __all__ = [
     "KeyDecoder",
     "Pin",
     "ReaderBase",
+    "TableBase",
     "TransactionBase",
     "ViewBase",
     "checksum_of",
