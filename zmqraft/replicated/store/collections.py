@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 #: of an exception are sent to the caller along with it.
 _AWAITED_QUEUES: Final = "_zmqraft_queues"
 _NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
-_KEYS: Final = KeyDecoder(decode_key, FROM_INT)
+KEY_DECODER: Final = KeyDecoder(decode_key, FROM_INT)
 
 
 def checked_range(items: Items, keys: KeyRange) -> KeyRange:
@@ -69,7 +69,7 @@ def stored_size(table: Table[Any, Any], key: Any) -> int:
 def _range(items: Items, keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
     start, stop, _ = checked_range(items, keys)
-    return _KEYS.pairs(items, start, stop, reverse)
+    return KEY_DECODER.pairs(items, start, stop, reverse)
 
 
 def _position_key(position: int) -> bytes:
@@ -125,11 +125,11 @@ class _ItemsView(ItemsView[_K, _V]):
 
     def __iter__(self) -> Iterator[tuple[_K, _V]]:
         items = self._mapping._items
-        return map(_KEYS.pair, repeat(items), keys_of(items))
+        return map(KEY_DECODER.pair, repeat(items), keys_of(items))
 
     def __reversed__(self) -> Iterator[tuple[_K, _V]]:
         items = self._mapping._items
-        return map(_KEYS.pair, repeat(items), keys_of(items, reverse=True))
+        return map(KEY_DECODER.pair, repeat(items), keys_of(items, reverse=True))
 
 
 class Table(TableBase, MutableMapping[_K, _V]):
@@ -178,10 +178,10 @@ class Table(TableBase, MutableMapping[_K, _V]):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
-        return map(_KEYS.key, keys_of(self._items))
+        return map(KEY_DECODER.key, keys_of(self._items))
 
     def __reversed__(self) -> Iterator[_K]:
-        return map(_KEYS.key, keys_of(self._items, reverse=True))
+        return map(KEY_DECODER.key, keys_of(self._items, reverse=True))
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())})"
@@ -309,7 +309,7 @@ class Table(TableBase, MutableMapping[_K, _V]):
         """
         items = self._items
         start, stop, _ = checked_range(items, prefix_range(prefix))
-        return (_KEYS.key(key) for key, _ in tree.items(items.space.records, start, stop) if key in items)
+        return (KEY_DECODER.key(key) for key, _ in tree.items(items.space.records, start, stop) if key in items)
 
 
 class Queue(MutableSequence[_V]):
