@@ -45,8 +45,8 @@ def rows(directory: Path) -> list[tuple[str, float, float]]:
 
     apply(1, "KeyValue.update", values=dict.fromkeys(_NAMES, "value"))
     operations: list[tuple[str, float, Callable[[], int]]] = [
-        ("local KeyValue.get()", 7, lambda: [*map(store.get, _NAMES)].count("value")),
-        ("local read of a table's item", 4, lambda: len([shop.orders[key] for key in _PAIRS])),
+        ("local KeyValue.get()", 5.5, lambda: [*map(store.get, _NAMES)].count("value")),
+        ("local read of a table's item", 1.5, lambda: len([shop.orders[key] for key in _PAIRS])),
         ("item of a local KeyValue.items()", 0.5, lambda: len(store.items())),
         ("key of a table's iteration", 0.5, lambda: len([*shop.orders])),
         ("item of Table.items()", 0.5, lambda: len([*shop.orders.items()])),

@@ -29,6 +29,7 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "BatchBuilder": lambda module: module.BatchBuilder(),
     "ScopeBase": lambda module: module.ScopeBase(Codec([]), False),
     "Items": lambda module: module.Items(EMPTY),
+    "TableBase": lambda module: module.TableBase(),
     "TransactionBase": lambda module: module.TransactionBase(Definition("App", {}, Codec([])), {}, Context()),
     "ReaderBase": lambda module: module.ReaderBase(None, Definition("App", {}, Codec([])), None, Versioning(), (1, 1)),
     "KeyDecoder": lambda module: module.KeyDecoder(None, {}),

@@ -29,6 +29,7 @@ __all__ = [
     "current_pid",
     "innermost_pin",
     "keys_of",
+    "load_attribute",
     "pack_tuple",
     "read_record",
     "simple_key",

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from support.apps.values import codec_module
 from support.builds import BUILDS, build_module
 from support.process import run_program
-from zmqraft.replicated.store.keys import FROM_INT, decode_key, encode_key
+from zmqraft.replicated.store.keys import FROM_INT, decode_key, encode_key, lookup_key
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 from zmqraft.replicated.store.schema import Definition
@@ -39,6 +39,21 @@ def test_builds_write_the_same_spaces(empty: Any, writes: list[tuple[bytes, byte
         assert (type(spaces[-1]), spaces[-1]) == (type(empty), spaces[0])
         assert {each.read_record(spaces[0], key) for each in KERNELS} == {data}
         assert len({each.checksum_of({"a": spaces[0], "é": spaces[0]}) for each in KERNELS}) == 1
+
+
+@pytest.mark.parametrize("build", BUILDS)
+@pytest.mark.parametrize("key", ["é", b"", 1, True, 2**70, None, (), ("a", 1), ("a", None)], ids=repr)
+def test_table_finds_common_and_uncommon_keys(build: str, key: object) -> None:
+    kernel = build_module("kernel", build)
+    table = type("Table", (kernel.TableBase,), {"_lookup_key": staticmethod(lookup_key)})()
+    table._items = kernel.Items(EMPTY_ORDERED)
+    assert table._lookup(key, "default") == "default"
+    with pytest.raises(KeyError) as raised:
+        table[key]
+    assert raised.value.args == (key,)
+    table._items.set(lookup_key(key), None)
+    assert table[key] is None
+    assert table._lookup(key, "default") is None
 
 
 @pytest.mark.parametrize("build", BUILDS)
