@@ -31,7 +31,7 @@ class _Stored(NamedTuple):
 
     #: The ids of the `UnknownFields` that it stores with their own instances.
     unknown_ids: set[int]
-    #: The classes of which it stores more instances than it has read.
+    #: The classes of which it stores more new instances than it overwrites.
     multiplied: set[Shape]
 
 
@@ -112,8 +112,11 @@ class Replacements:
 
     def complete(self, path: str, key: bytes | None, value: Any) -> Any:
         """Return what to store instead of an existing record: ``value``, or a copy with inherited fields."""
-        if path not in self._originals or (original := self._originals[path].pop(key, None)) is None:
+        if path not in self._originals or (original := self._originals[path].get(key)) is None:
             return value
+        transaction: Any = running.source
+        if transaction.is_migrating:
+            self.forget(path, key)  # The command goes on, and the item must not stay in memory.
         if path in self._rows:
             return self._inherit(value[0], original, is_in_turn=False), *value[1:]
         return self._inherit(value, original, is_in_turn=self._turns.pop((path, key), value) is value)
@@ -162,10 +165,25 @@ class Replacements:
     @cached_property
     def _stored(self) -> _Stored:
         transaction: Any = running.source
-        instances = [(each, shape) for each, shape, _ in self._instances(transaction.values_to_store())]
-        stored_counts = Counter(shape for _, shape in instances)
-        read_counts = Counter(read.shape for read in self._origins.reads.values())
-        return _Stored({id(self._scope.carried_by(each)) for each, _ in instances}, {*(stored_counts - read_counts)})
+        reads = self._origins.reads
+        stored_ids = set()
+        unknown_ids = set()
+        surplus = Counter[Shape]()
+        for each, shape, _ in self._instances(transaction.values_to_store()):
+            stored_ids.add(id(each))
+            unknown_ids.add(id(self._scope.carried_by(each)))
+            if id(each) not in reads:
+                surplus[shape] += 1
+        pending: list[Read] = []
+        for path, originals in self._originals.items():
+            items = transaction.touched_items(path)  # It lacks the deleted ones.
+            pending += (read for key, read in originals.items() if key is None or key in items)
+        while pending:
+            read = pending.pop()
+            pending += (reads[id(part)] for part in read.parts if id(part) in reads)
+            if id(read.value) not in stored_ids:
+                surplus[read.shape] -= 1
+        return _Stored(unknown_ids, {*(+surplus)})
 
     def _inherit(self, value: Any, original: Read, *, is_in_turn: bool) -> Any:
         shape = original.shape
