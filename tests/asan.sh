@@ -43,7 +43,7 @@ tests=(
   tests/unit/protocol/test_zmq_io_differential.py tests/unit/replicated/store/test_tree.py
   tests/unit/replicated/store/test_codec.py tests/fuzz/test_values.py tests/unit/replicated/store/test_kernel.py
   tests/unit/replicated/store/test_transactions.py tests/unit/replicated/store/test_equivalence.py
-  tests/unit/server/engine/test_queues.py
+  tests/unit/replicated/store/test_view.py tests/unit/server/engine/test_queues.py
   tests/fuzz/test_commit_loop.py tests/simulation/engine/test_commit_loop.py
   # The commit loop on real sockets: as a leader and a follower, with keys, with full links, and with objects.
   tests/fuzz/test_commit_loop_sockets.py tests/integration/server/test_{commit_loop,auth,backpressure,conversations}.py
