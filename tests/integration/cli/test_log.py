@@ -145,8 +145,10 @@ def test_append_prints_index_before_next_line(config: Path) -> None:
             index = int(process.readline())
             assert index > last
             last = index
-        # An interrupt ends the command without a traceback.
-        assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
+        # An interrupt ends the command without a traceback. If it hits the printing, the command cannot tell whether
+        # the last index has left, so it reports the outcome.
+        outcome = "zmqraft: all lines up to line 2 are committed, and no later line was sent"
+        assert (process.stop(signal.SIGINT), "".join(process.log)) in [(130, ""), (130, outcome)]
 
 
 def test_follow_prints_new_entries(config: Path) -> None:

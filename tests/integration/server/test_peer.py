@@ -597,7 +597,7 @@ def test_preallocation_failure_stops_peer(settings: Settings, caplog: pytest.Log
         client.submit_update(b"data")
         client.submit_update(b"data")
         assert peer.wait_closed(60.0)
-        client.close()
+        client.close(wait=False)  # The peer may have stopped before its replies have left.
     assert isinstance(peer.error, StorageFailedError)
     assert "Enlarge the disk" in caplog.text
 
