@@ -25,6 +25,7 @@ from zmqraft.contrib.limits import RaftStorage
 from zmqraft.core.raft import Role
 from zmqraft.protocol.keys import AUTHORIZED_NAME, read_authorized_keys
 from zmqraft.protocol.peer_status import Rejection, planned
+from zmqraft.protocol.status import ENTRIES, SECONDS
 from zmqraft.protocol.url import NO_KEY, with_key
 from zmqraft.replicated import messages
 from zmqraft.replicated.caller.calls import hash_key
@@ -38,7 +39,6 @@ from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.store.objects import Method
 from zmqraft.server.engine.peers import admission
 from zmqraft.server.engine.peers.polling import AdmissionRecord
-from zmqraft.server.engine.status import ENTRIES, SECONDS
 from zmqraft.server.runtime import parts
 from zmqraft.server.transport import auth
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM

@@ -114,7 +114,7 @@ def _uncompared(cluster: Cluster, index: int) -> list[str]:
     if cluster.leader is None:
         return sorted(cluster.members) or ["any member"]
     leader = cluster.leader.peer
-    ranges = leader.status.get("resultsMatched", {})
+    ranges = leader.report.results_matched
     matched = {peer_id for peer_id, (first, last) in ranges.items() if first <= index <= last}
     up = {peer.id for peer in cluster.up}
     return sorted(cluster.members.keys() - (matched & up) - {leader.id})

@@ -12,6 +12,7 @@ from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.client.io.base import check_member
 from zmqraft.errors import RequestError
 from zmqraft.protocol import Protocols, new_request_id
+from zmqraft.protocol.status import read_status
 from zmqraft.server.monitor.checks import damage_finding
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster
@@ -74,7 +75,6 @@ def _scrub_member(address: ClusterAddress, cluster: Cluster, member_id: str) -> 
             if reason:
                 raise RequestError(reason)
             if has_ended:
-                (status,) = peer.request(Protocols.PEER_STATUS)
-                return damage_finding(cluster, member_id, status)
+                return damage_finding(cluster, member_id, read_status(*peer.request(Protocols.PEER_STATUS)))
             time.sleep(interval)
             interval = min(1.05 * interval, _POLL_INTERVAL_MAX)

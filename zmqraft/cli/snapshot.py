@@ -61,7 +61,7 @@ def snapshot(address: ClusterAddress, member_id: str, allow_lag: bool, yes: bool
             f"the snapshot of {member_id} ends at entry {index}, but {commit_index} is committed; check why "
             f"{member_id} has restarted, and run this command again"
         )
-    if member.status.get("discard"):
+    if member.report.discard:
         notice(f"{member_id} has discarded its log up to entry {index}")
     else:
         notice(f"{member_id} has replaced its log up to entry {index} with a snapshot")
@@ -83,14 +83,14 @@ def _find_peer(cluster: Cluster, member_id: str) -> PeerResponse:
 
 def _confirm_loss(member: PeerResponse, yes: bool) -> None:
     """If the member has promised entries to subscribers, say what they will lose, and raise unless confirmed."""
-    status = member.status
-    if status.get("keepBytes") is None:
+    status = member.report
+    if status.keep_bytes is None:
         return
     loss = (
-        f"{member.id} will drop all entries from {status['firstIndex']} on ({format_size(status['logSize'])}), despite "
+        f"{member.id} will drop all entries from {status.first_index} on ({format_size(status.log_size)}), despite "
         f"data.compact.keepBytes. Whenever {member.id} leads, a subscriber that has not read them gets an error"
     )
-    if status.get("discard"):
+    if status.discard:
         notice(f"{loss}. This is a plain log, so NO snapshot saves their data")
     else:
         notice(f"{loss}, unless it accepts snapshots")

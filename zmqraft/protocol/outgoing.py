@@ -91,24 +91,35 @@ class Failure(enum.Enum):
     HUNG_UP = "closed the connection during the handshake"
     LOST = "was connected, but the connection was closed or timed out"
     NO_RESPONSE = "accepts connections but does not respond to requests"
-    KEYS_NEEDED = "accepts only encrypted connections: set keys (or --keys) to the path of a key file"
-    NO_KEYS = "has no keys, but its url has one: set keys on that peer"
-    OTHER_KEY = "repeatedly failed the CURVE handshake with server key {key}: check that this is its public key"
-    KEY_REFUSED = (
-        "does not accept the key of this process: add its public key, {own_key}, to {authorized} on the peers "
-        "(for a peer, use zmqraft member add)"
-    )
+    KEYS_NEEDED = "accepts only encrypted connections"
+    NO_KEYS = "has no keys, but its url has one"
+    OTHER_KEY = "repeatedly failed the CURVE handshake with server key {key}"
+    KEY_REFUSED = "does not accept the key of this process"
 
     @property
     def is_key_error(self) -> bool:
         """Whether there is evidence that the keys are wrong."""
-        return self in (Failure.KEYS_NEEDED, Failure.NO_KEYS, Failure.OTHER_KEY, Failure.KEY_REFUSED)
+        return self in _KEY_REMEDIES
+
+
+_KEY_REMEDIES = {
+    Failure.KEYS_NEEDED: "set keys (or --keys) to the path of a key file",
+    Failure.NO_KEYS: "set keys on that peer",
+    Failure.OTHER_KEY: "check that this is its public key",
+    Failure.KEY_REFUSED: (
+        "add its public key, {own_key}, to {authorized} on the peers (for a peer, use zmqraft member add)"
+    ),
+}
 
 
 class Problem(str):
-    """The text that describes a `Failure`, as in ``RequestTimeoutError.problem``. It also carries that failure."""
+    """The text that describes a `Failure`, as in ``RequestTimeoutError.problem``. It also carries its parts."""
 
     failure: Failure
+    #: The address, and what was observed there.
+    symptom: str
+    #: What to do about a key error, or "".
+    remedy: str
 
 
 class SocketPoller(Protocol):
@@ -213,14 +224,13 @@ class OutgoingConnection:
         detail = self._detail
         if failure is Failure.UNRESOLVED:
             detail = self.endpoint.error or "no response from the resolver"
-        text = failure.value.format(
-            detail=detail,
-            key=key,
-            own_key=self._keys.public if self._keys else None,
-            authorized=AUTHORIZED_NAME,
-        )
-        problem = Problem(f"{address} {text}{advice}")
+        symptom = f"{address} {failure.value.format(detail=detail, key=key)}"
+        own_key = self._keys.public if self._keys else None
+        remedy = _KEY_REMEDIES.get(failure, "").format(own_key=own_key, authorized=AUTHORIZED_NAME)
+        problem = Problem(f"{symptom}: {remedy}{advice}" if remedy else symptom + advice)
         problem.failure = failure
+        problem.symptom = symptom
+        problem.remedy = remedy
         return problem
 
     def diagnose(self) -> Failure:

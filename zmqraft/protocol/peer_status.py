@@ -6,8 +6,7 @@ They are apart from the engine, so that ``zmqraft status`` need not import it.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 #: A state machine is *stalled* after a stall of this many seconds, and its peer logs a warning. A leader looks for a
 #: successor at this delay, even if its state machine makes progress.
@@ -22,8 +21,6 @@ STATE_MACHINE_REMEDY = (
     "Either all members serve replicated objects (zmqraft run --object) or none does, and zmq-raft cannot. Restart "
     "the peer that differs like the others, and move its data directory away if it then refuses to start"
 )
-#: The start of the only ``problem`` with which a replica still follows its cluster.
-DELAYED = "it is at least"
 #: The prefix of the reason for a leader change that is not a failover; see `planned`.
 _PLANNED_TAG: Final = "planned: "
 
@@ -51,9 +48,3 @@ def planned(reason: str) -> str:
 def is_planned(reason: str) -> bool:
     """Return whether `planned` has marked the reason for a leader change."""
     return reason.startswith(_PLANNED_TAG)
-
-
-def is_cut_off(status: Mapping[str, Any]) -> bool:
-    """Return whether the result of `ReplicaHealth.status` says that the replica gets no entries."""
-    problem = status.get("problem")
-    return problem is not None and not str(problem).startswith(DELAYED)

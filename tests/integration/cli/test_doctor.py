@@ -165,12 +165,13 @@ def elections(*terms: int, reason: str = "no heartbeat") -> list[tuple[str, int,
     return [("leader", term, time.time() + 24 * 3600, reason) for term in terms]
 
 
+FOLLOWER = {"matchIndex": 1, "contactSeconds": 0, "roundTripSeconds": None, "hasLostData": False}
 CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     (None, [], "a", {}),
     ("no leader", [], "leader", {"log": {"is_leader": False}}),
     ("several leaders", ["leader", "a"], "a", {"log": {"is_leader": True}}),
-    ("partitioned", ["a"], "leader", {"followers": {"a": {"contactSeconds": 60, "hasLostData": False}}}),
-    ("lost data", ["a"], "leader", {"followers": {"a": {"contactSeconds": 0, "hasLostData": True}}}),
+    ("partitioned", ["a"], "leader", {"followers": {"a": FOLLOWER | {"contactSeconds": 60}}}),
+    ("lost data", ["a"], "leader", {"followers": {"a": FOLLOWER | {"hasLostData": True}}}),
     ("diverged replicas", ["a", "leader"], "leader", {"diverged": {"a": [5, 9]}}),
     ("behind", ["a"], "a", {"log": {"last_applied": -20_000}}),
     (
@@ -283,8 +284,9 @@ def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
     deployed = replace(healthy, peers=[replace(leader, status={**leader.status, "leaders": planned}), *others])
     assert not findings(deployed, "a", leaders=elections(1, 2, 3, 4, reason="reason unknown to a"))
     (killed,) = findings(healthy, "a", leaders=elections(1, 2, 3, 4, reason="b closed its connection"))
-    (slow,) = findings(healthy, "a", leaders=elections(1, 2, 3, 4))
-    assert ("slow disks" in killed.remedy, "slow disks" in slow.remedy) == (False, True)
+    assert killed.message.endswith("Last reason: b closed its connection.")
+    assert "Stop peers with SIGTERM" in killed.remedy
+    assert "If they kept running, check for slow disks" in killed.remedy
 
 
 def test_hung_peers_and_non_members(healthy: Cluster) -> None:

@@ -96,7 +96,7 @@ class Hosts(EmbeddedCluster):
 
     def probe(self) -> Cluster:
         cluster = ClusterAddress((*self.urls.values(),), SECRET.encode(), WAIT_TIMEOUT_S).probe()
-        assert PRIVATE not in json.dumps([*cluster.objects.values()])
+        assert PRIVATE not in json.dumps([peer.status for peer in cluster.peers])
         public = run_checks(dataclasses.replace(cluster, is_public=True))
         assert [each.kind for each in public] == [each.kind for each in run_checks(cluster)]
         assert __file__ not in repr(public)
@@ -136,7 +136,7 @@ def test_deliberate_exceptions_are_normal(hosts: Hosts) -> None:
     peer = hosts.deploy("a", store := KeyValue())
     with pytest.raises(TypeError):
         peer.apply(store.put, 1, 1)  # type: ignore[arg-type]
-    assert hosts.probe().objects["a"]["commands"]["Office.put"]["bugs"] == 0
+    assert hosts.probe().objects["a"].commands["Office.put"].bugs == 0
 
 
 def test_bug_is_reported_for_ten_minutes(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
@@ -152,8 +152,8 @@ def test_bug_is_reported_for_ten_minutes(hosts: Hosts, caplog: pytest.LogCapture
     assert f"AttributeError at {__file__}:" in in_command.message
     assert caplog.text.count("Office.typo seems to have a bug") == 1
     cluster = hosts.probe()
-    for incident in cluster.objects["a"]["incidents"]:
-        incident["ageSeconds"] += 600
+    for incident in cluster.objects["a"].incidents:
+        incident.age_seconds += 600
     assert findings(cluster) == []
 
 
@@ -293,7 +293,7 @@ def test_rolling_deploys(hosts: Hosts) -> None:
     deploy("ab", Upgraded)
     assert hosts.expect("waiting migration")[0].peers == ("c",)
     deploy("ab", Emptied)
-    wait_for(lambda: "attribute Office.users" in hosts.probe().objects["a"]["orphans"], "the orphan")
+    wait_for(lambda: "attribute Office.users" in hosts.probe().objects["a"].orphans, "the orphan")
     hosts.expect()
     deploy("c", Emptied)
     assert "attribute Office.users" in hosts.expect("orphaned data")[0].message

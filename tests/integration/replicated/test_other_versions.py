@@ -50,7 +50,7 @@ from zmqraft.server.monitor.dashboard import Dashboard
 from zmqraft.server.monitor.metrics import PeerCollector
 from zmqraft.server.monitor.probe import probe_cluster
 from zmqraft.server.monitor.source import PeerHealth
-from zmqraft.utils.monitor import clean_status, query_peer
+from zmqraft.utils.monitor import query_peer
 
 NEWER = formats.FORMAT + 1
 NEWER_PREFIX = bytes([0xC1, NEWER])
@@ -275,7 +275,7 @@ def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
     dashboard, source = Dashboard(), PeerHealth(lambda: None)
     kinds: set[str] = set()
     for number, variant in enumerate(variants(real.status)):
-        other = replace(real, status=clean_status(variant))
+        other = replace(real, status=variant if isinstance(variant, dict) else {})
         changed = replace(cluster, peers=[other, replace(real, id="b")], probed_at=number)
         kinds.update(finding.kind for finding in run_checks(changed))
         dashboard.update(changed)

@@ -6,7 +6,8 @@ import pytest
 
 from support.virtual.virtual_cluster import VirtualCluster
 from zmqraft.protocol.peer_status import planned
-from zmqraft.server.engine.status import SECONDS, Histogram
+from zmqraft.protocol.status import SECONDS
+from zmqraft.server.engine.status import Histogram
 
 
 def status(cluster: VirtualCluster, peer_id: str) -> dict[str, object]:

@@ -18,6 +18,7 @@ from zmqraft.constants import DISCARD_MARKER
 from zmqraft.errors import RequestTimeoutError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
+from zmqraft.protocol.status import read_status
 
 URL = "tcp://10.0.0.1:8047"
 
@@ -31,7 +32,7 @@ def test_records_the_secret_if_zmq_raft_may_have_run(
 ) -> None:
     monkeypatch.setattr("zmqraft.backup.download.hash_secret", bytes.upper)  # The real hash is slow by design.
     config = Mock(cluster_id=cluster_id, peers=[("plain", URL), ("keyed", f"{URL}?key=abc")])
-    status = {"hasObjects": False, "zmqRaftMembers": suspects}
+    status = read_status({"hasObjects": False, "zmqRaftMembers": suspects})
     head = Head.of(Mock(client_options={"secret": b"secret"}), config, status)
     assert head.secret_hash == (b"SECRET" if needs_new_secret else b"")
     assert head.members == {"plain": URL, "keyed": URL}

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from zmqraft.client.io.requester import Requester, new_session
 from zmqraft.client.session.requests import ClusterInfo, ClusterInfoRequest, StatusRequest
+from zmqraft.protocol.status import PeerStatus
 from zmqraft.protocol.url import split_key
 
 #: The problem of a peer after a timeout or a failure of the connection.
@@ -99,7 +100,7 @@ class MemberProbe:
             while True:
                 asked_at = self._driver.now()
                 status = await self._leader_status(deadline)
-                term = None if status is None else status.get("currentTerm")
+                term = None if status is None else status.current_term
                 if term != observed_term:
                     # A new leader reports its election as the last contact with each follower.
                     observed_term = term
@@ -117,27 +118,27 @@ class MemberProbe:
                     return problems
                 await self._driver.new_signal().wait(self._driver.now() + _POLL_INTERVAL_S)
 
-    async def _leader_status(self, deadline: float) -> Mapping[str, Any] | None:
+    async def _leader_status(self, deadline: float) -> PeerStatus | None:
         """Return the leader's status, or None if it runs zmq-raft."""
         secret = self._requester.options.secret_bytes
         info = await self._wait(self._requester.send(ClusterInfoRequest(secret), deadline))
         if info.cluster_id is None:
             return None
-        status: Mapping[str, Any] | None = await self._wait(self._requester.send(StatusRequest(secret), deadline))
+        status: PeerStatus | None = await self._wait(self._requester.send(StatusRequest(secret), deadline))
         return status
 
-    def _problem(self, peer_id: str, status: Mapping[str, Any], observed_s: float) -> str:
+    def _problem(self, peer_id: str, status: PeerStatus, observed_s: float) -> str:
         """Return the problem of a peer, given the leader's status. A contact counts for ``observed_s`` seconds."""
-        follower = status.get("followers", {}).get(peer_id)
-        if follower is not None and follower["hasLostData"]:
+        follower = status.followers.get(peer_id)
+        if follower is not None and follower.has_lost_data:
             return "has lost data, and needs a resync"
         if self._is_moved(peer_id):
-            return self._ask_peer(peer_id, status["clusterId"])
+            return self._ask_peer(peer_id, status.cluster_id)
         # The leader itself waits for a new peer, and refuses one that stays away.
-        if follower is None or peer_id not in self._before or follower["contactSeconds"] < observed_s:
+        if follower is None or peer_id not in self._before or follower.contact_seconds < observed_s:
             return ""
-        if rejection := status["rejections"].get(peer_id):
-            return f"rejects the leader's requests: {rejection['reason']}"
+        if rejection := status.rejections.get(peer_id):
+            return f"rejects the leader's requests: {rejection.reason}"
         return NO_RESPONSE
 
     def _is_moved(self, peer_id: str) -> bool:
@@ -184,14 +185,14 @@ class _PeerQuery:
                 # Only a zmqraft peer has a cluster id, and a status that says who it is.
                 self._response = self._requester.send(StatusRequest(self._secret), math.inf)
                 return NO_RESPONSE
-            case {"id": other_id} if other_id != self._peer_id:
+            case PeerStatus(id=other_id) if other_id and other_id != self._peer_id:
                 return OTHER_PEER.format(by=other_id)
-            case {"repair": _}:
+            case PeerStatus(repair=str()):
                 return REPAIRING
-            case {"clusterId": other_id} if self._cluster_id and other_id and other_id != self._cluster_id:
+            case PeerStatus(cluster_id=str(other_id)) if self._cluster_id and other_id != self._cluster_id:
                 return OTHER_CLUSTER
-            case {"admission": {"state": state}} if self._cluster_id:
-                return f"still {state}"
+            case PeerStatus(admission=admission) if self._cluster_id and admission is not None:
+                return f"still {admission.state}"
         return ""
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""A peer's metrics and status fields (docs/monitoring.md, "Status").
+"""A peer's metrics and status fields, which `zmqraft.protocol.status` declares.
 
 Metrics are recorded once per iteration or batch, never per entry, so their overhead is negligible.
 """
@@ -16,12 +16,8 @@ from zmqraft.config.settings import Settings
 from zmqraft.config.validation import camel_case
 from zmqraft.core.raft import Raft
 from zmqraft.protocol.peer_status import is_planned
+from zmqraft.protocol.status import ENTRIES, SECONDS
 from zmqraft.server.engine.peers.remote_peer import RemotePeer
-
-#: Bucket upper bounds for duration histograms, in seconds.
-SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-#: Bucket upper bounds for histograms of entry counts.
-ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 
 #: The settings that should be equal on all peers.
 _SHARED_SETTINGS: Final = (

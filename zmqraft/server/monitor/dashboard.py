@@ -8,28 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from zmqraft.protocol.status import SECONDS
 from zmqraft.protocol.url import split_key
-from zmqraft.server.engine.status import SECONDS
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding, names
 from zmqraft.server.monitor.object_checks import describe_queues
 from zmqraft.server.monitor.probe import Cluster
 from zmqraft.utils import PeerResponse
-from zmqraft.utils.monitor import STATUS_ERRORS
 
-#: The fields of the status that are passed on as they are, if they have the type that the page expects.
-_FIELDS: Final = {
-    "compactionWaitsFor": str,
-    "diskFree": int | float,
-    "followers": dict,
-    "leaderSeconds": int | float,
-    "logSize": int | float,
-    "recentSyncSeconds": int | float,
-}
 #: Seconds between probes.
 INTERVAL: Final = 1.0
 #: The timeout of a probe's requests in seconds. A hung member delays each update by this much.
@@ -66,7 +55,7 @@ class Dashboard:
         """Take the result of the next probe."""
         self._previous = self.cluster
         self.cluster = cluster
-        self._leaders |= {peer.id: _leader_history(peer) for peer in cluster.zmqraft_peers}
+        self._leaders |= {peer.id: peer.report.leaders for peer in cluster.zmqraft_peers}
 
     def previous(self, peer: PeerResponse) -> PeerResponse | None:
         """Return a peer's response to the previous probe, if it has responded."""
@@ -138,37 +127,13 @@ class Dashboard:
                 rate = self.rate(before, after)
                 if rate is not None:
                     rates.append(rate)
-            with suppress(*STATUS_ERRORS):
-                histograms = [peer.status["commitSeconds"]["counts"] for peer in (old, new)]
-                # `strict` skips a peer with another number of buckets, whose counts would stand for other latencies.
+            histograms = [peer.report.commit_seconds.counts for peer in (old, new)]
+            # With another number of buckets, the counts would stand for other latencies.
+            if all(len(counts) == len(commits) for counts in histograms):
                 buckets = zip(commits, *histograms, strict=True)
                 # A restart resets the counts, so a difference can be negative.
                 commits = [total + max(new_count - old_count, 0) for total, old_count, new_count in buckets]
         return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
-
-
-def _leader_history(peer: PeerResponse) -> list[tuple[str | None, int, float, str]]:
-    """Return the leader changes that a peer reports, as far as this version understands them."""
-    history: list[tuple[str | None, int, float, str]] = []
-    changes = peer.status.get("leaders")
-    if not isinstance(changes, Sequence):
-        return history
-    for change in changes:
-        match change:
-            case [str() | None as leader_id, int(term), int() | float() as seconds, str(reason), *_]:
-                history.append((leader_id, term, seconds, reason))
-    return history
-
-
-def _typed(value: object, kind: Any) -> object:
-    """Return the value if it has the expected type, and None otherwise."""
-    return value if isinstance(value, kind) else None
-
-
-def _connection_count(peer: PeerResponse) -> int | None:
-    with suppress(*STATUS_ERRORS):
-        return int(sum(peer.status["connections"].values()))
-    return None
 
 
 def _operation_count(peer: PeerResponse) -> int | None:
@@ -176,32 +141,45 @@ def _operation_count(peer: PeerResponse) -> int | None:
 
     With replicated objects, the counter is the number of calls. Otherwise, it is the commit index of the leader.
     """
-    if "objects" in peer.status:
+    if (objects := peer.report.objects) is not None:
         # The commit index would be too low here: one entry holds many commands, and queries write no entries.
-        with suppress(*STATUS_ERRORS):
-            return int(sum(each["calls"] for each in peer.status["objects"]["commands"].values()))
-        return None
+        return sum(each.calls for each in objects.commands.values())
     return peer.log.commit_index if peer.log and peer.log.is_leader else None
 
 
 def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
-    with suppress(*STATUS_ERRORS):
-        if others := cluster.diverged.get(peer.id):
-            member["divergedFrom"] = names(others)
+    if others := cluster.diverged.get(peer.id):
+        member["divergedFrom"] = names(others)
     if peer in cluster.read_replicas:
         member["isReplica"] = True
         member["isCutOff"] = peer.id in cluster.cut_off_ids
     if (log := peer.log) is not None:
-        copied = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()}
-        member["status"] = copied | {
+        report = peer.report
+        details = {
+            "compactionWaitsFor": report.compaction_waits_for,
+            "diskFree": report.disk_free,
+            "followers": {
+                peer_id: {
+                    "matchIndex": each.match_index,
+                    "contactSeconds": each.contact_seconds,
+                    "roundTripSeconds": each.round_trip_seconds,
+                    "hasLostData": each.has_lost_data,
+                }
+                for peer_id, each in report.followers.items()
+            },
+            "leaderSeconds": report.leader_seconds,
+            "logSize": report.log_size,
+            "recentSyncSeconds": report.recent_sync_seconds,
+            "connections": sum(report.connections.values()),
+            "revision": None if report.objects is None else report.objects.revision,
+        }
+        member["status"] = (details if peer.status else dict.fromkeys(details)) | {
             # A zmq-raft peer only tells whether it is the leader.
-            "state": peer.status.get("state", "Leader" if log.is_leader else "Follower"),
+            "state": report.state or ("Leader" if log.is_leader else "Follower"),
             "currentTerm": log.term,
             "commitIndex": log.commit_index,
             "lastApplied": log.last_applied,
-            "connections": _connection_count(peer),
-            "revision": _typed(peer.status.get("objects", {}).get("revision"), int | float),
         }
     return member
 

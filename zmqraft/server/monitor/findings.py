@@ -1,4 +1,4 @@
-"""`Finding`, which the checks of ``zmqraft doctor`` yield, and a helper that lists names in its messages."""
+"""`Finding`, which the checks of ``zmqraft doctor`` yield, and helpers for its texts."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ class Finding:
     transient: bool = False
     #: A value that must be the same in both probes, such as the applied index of a peer that seems to be stuck.
     state: object = None
+
+
+def sentence(text: str) -> str:
+    """Return a text with a capital first letter and a period."""
+    return f"{text[:1].upper()}{text[1:]}."
 
 
 def names(ids: Iterable[str]) -> str:

@@ -1,109 +1,27 @@
-"""Prometheus metrics, derived from the status of a peer. See docs/monitoring.md, "Metrics"."""
+"""Prometheus metrics, derived from the status of a peer and its declaration in `zmqraft.protocol.status`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from zmqraft.constants import VERSION
 from zmqraft.errors import ZmqRaftError
-from zmqraft.server.engine.status import ENTRIES, SECONDS
+from zmqraft.protocol.status import PeerStatus, fields, read_status
 from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
-from zmqraft.utils.monitor import STATUS_ERRORS
 
 __all__ = ["PeerCollector"]
 
-#: A context manager that skips a metric if its status field is missing, is null, or has an unexpected type.
-_if_present: Final = suppress(*STATUS_ERRORS)
+#: The metrics that stand for no field of the status.
+UP: Final = fields.Metric(fields.GAUGE, "up", "Whether the peer is responsive.")
+INFO: Final = fields.Metric(fields.GAUGE, "info", "Always 1. The label has the zmqraft version.", labels=["version"])
 
-# In the following tables, each row has the name of a metric, its help text, and the status field with its value.
-_GAUGES: Final = (
-    ("term", "Current Raft term.", "currentTerm"),
-    ("commit_index", "Index of the last entry known to be committed.", "commitIndex"),
-    ("applied_index", "Index of the last entry applied to the state machine.", "lastApplied"),
-    ("first_index", "Index of the oldest entry that is still readable.", "firstIndex"),
-    ("last_index", "Index of the last log entry.", "lastIndex"),
-    ("contact_age_seconds", "Time since the last contact with a quorum (leader) or the leader.", "contactSeconds"),
-    ("updates_pending", "Number of updates awaiting a response from this leader.", "updatesPending"),
-    ("request_ids", "Number of request ids retained for deduplication.", "requestIds"),
-    ("log_bytes", "Total size of the log entries that are still readable.", "logSize"),
-    ("compaction_failing", "Whether log compaction keeps failing, or can never run.", "compactionFailing"),
-    ("disk_free_bytes", "Free space on the fullest disk that the peer writes to.", "diskFree"),
-    ("log_disk_free_bytes", "Free space on the disk that holds the log.", "logDiskFree"),
-    ("last_scrub_timestamp_seconds", "Unix time at which the last scrub finished.", "scrubbedAt"),
-    ("damaged_files", "Number of files in which a scrub has found damage.", "damagedFiles"),
-)
-_COUNTERS: Final = (
-    ("leader_changes", "Number of leader changes seen.", "leaderChanges"),
-    ("failovers", "Number of unplanned leader changes seen.", "failovers"),
-    ("elections", "Number of elections started.", "elections"),
-    ("reads", "Number of linearizable reads served as leader.", "reads"),
-    ("results_compared", "Number of followers' results compared as leader.", "resultsCompared"),
-    ("result_mismatches", "Number of ranges of results that differed from another member's.", "resultMismatches"),
-    ("log_records_dropped", "Number of log records dropped because a log handler was blocked.", "logRecordsDropped"),
-)
-_COUNTERS_BY_REASON: Final = (
-    ("updates_refused", "Number of refused updates. Clients retry most of them on another peer.", "updatesRefused"),
-    ("messages_dropped", "Number of dropped messages, and of connections closed by a limit.", "dropped"),
-)
-#: These rows end with the upper bounds of the buckets.
-_HISTOGRAMS: Final = (
-    ("sync_seconds", "Latency of writing and syncing new entries.", "syncSeconds", SECONDS),
-    ("commit_seconds", "Latency from proposal to commit of a batch, on the leader.", "commitSeconds", SECONDS),
-    ("apply_seconds", "Latency of applying a batch to the state machine.", "applySeconds", SECONDS),
-    ("batch_entries", "Number of updates per proposed batch.", "batchEntries", ENTRIES),
-)
-_FOLLOWER_GAUGES: Final = (
-    ("follower_match_index", "Index of the last entry known to be durable on the follower.", "matchIndex"),
-    ("follower_contact_age_seconds", "Time since the follower's last response.", "contactSeconds"),
-    ("follower_round_trip_seconds", "Recent round-trip time, including the follower's sync.", "roundTripSeconds"),
-)
-_READ_REPLICA_GAUGES: Final = (
-    ("read_replica_lag_entries", "Number of committed entries that the read replica has not applied.", "lagEntries"),
-    ("read_replica_contact_age_seconds", "Time since a leader last served the read replica.", "lastContactSeconds"),
-)
-_OBJECT_COUNTERS: Final = (
-    ("replica_failures", "Number of times that the replica has failed.", "failures"),
-    ("timers_evicted", "Number of failed timers that zmqraft 0.2.0 has deleted.", "evictedTimers"),
-)
-#: If the status field is a list or a dict, the value of the gauge is its length.
-_OBJECT_GAUGES: Final = (
-    ("revision", "Revision of the last transaction applied.", "revision"),
-    ("objects_bytes", "Size of the stored objects.", "size"),
-    ("objects_limit_bytes", "Quota for the stored objects.", "sizeMax"),
-    ("objects_outdated", "Number of objects whose data is newer than this code.", "outdated"),
-    ("orphans", "Number of stored objects, attributes, classes and fields that this code lacks.", "orphans"),
-    ("migrations_failed", "Number of objects whose migration has failed on this leader.", "failedMigrations"),
-    ("migrations_waiting", "Number of objects whose upgrade waits for other members.", "waitingMigrations"),
-    ("timers", "Number of pending timers.", "timers"),
-    ("timers_retrying", "Number of timers whose last attempt failed, and that will be retried.", "retryingTimers"),
-    ("timers_waiting", "Number of due timers that wait for other code or for space.", "waitingTimers"),
-    ("timers_failed", "Number of timers that have failed, and are no longer retried.", "failedTimers"),
-    ("leases", "Number of leases.", "leases"),
-    ("sessions", "Number of client sessions.", "sessions"),
-    ("idempotency_bytes", "Size of the stored idempotency keys and their results.", "idempotencySize"),
-    ("idempotency_limit_bytes", "Quota for idempotency keys and their results.", "idempotencySizeMax"),
-    ("idempotency_window_seconds", "Time for which idempotency keys are kept.", "idempotencyWindowSeconds"),
-    ("idempotency_window_min_seconds", "The guaranteed minimum of that time.", "idempotencyWindowMinSeconds"),
-    ("abandoned_threads", "Number of threads that still run an aborted command or query.", "abandonedThreads"),
-)
-_TABLE_GAUGES: Final = (
-    ("table_items", "Number of items in a table or queue.", "items"),
-    ("table_bytes", "Encoded size of the keys and values in a table or queue.", "size"),
-)
-_QUEUE_GAUGES: Final = (
-    ("jobs_oldest_ready_seconds", "Time for which the oldest ready job has waited.", "oldestReadySeconds"),
-    ("jobs_oldest_running_seconds", "Duration of the oldest attempt that is running.", "oldestRunningSeconds"),
-)
-_COMMAND_COUNTERS: Final = (
-    ("command_seconds", "Time spent in commands and queries as leader.", "seconds"),
-    ("slow_commands", "Number of slow commands and queries run as leader.", "slow"),
-)
+#: Values, each after the values of its labels.
+_Samples: TypeAlias = Sequence[tuple[tuple[str, ...], Any]]
 
 
 class PeerCollector(Collector):
@@ -132,133 +50,54 @@ class PeerCollector(Collector):
             the value 0.
         """
         try:
-            status = self._source.status()
+            status = read_status(self._source.status())
         except ZmqRaftError:
-            status = None
-        families = _Families(self._source.peer_id if status is None else str(status["id"]))
-        yield families.gauge("up", "Whether the peer is responsive.", status is not None)
-        if status is not None:
-            yield from families.from_status(status)
+            yield _family(UP, UP.description, ["peer"], [((self._source.peer_id,), False)])
+            return
+        peer = (status.id,)
+        yield _family(UP, UP.description, ["peer"], [(peer, True)])
+        yield _family(INFO, INFO.description, ["peer"], [(peer, {VERSION: 1})])
+        yield from _families(PeerStatus, ["peer"], [(peer, status)])
 
 
-class _Families:
-    """Builds metric families with the ``peer`` label."""
+def _families(kind: type[fields.Record], labels: Sequence[str], records: _Samples) -> Iterator[Metric]:
+    """Yield the metrics of some records of one type, and of the records in them.
 
-    def __init__(self, peer_id: str) -> None:
-        self._peer_id = peer_id
+    Any field can be absent: a standby worker reports the status of a peer in another process, which may run another
+    version of zmqraft.
+    """
+    for name, field in kind.fields.items():
+        values = [(key, getattr(record, name)) for key, record in records if name not in record.absent]
+        if (metric := field.metric) is not None:
+            samples = [(key, sample) for key, value in values if (sample := metric.value(value)) is not None]
+            # A metric for each item of a dict exists even while the dict is empty.
+            if samples or len(labels) > 1:
+                yield _family(metric, metric.description or field.description, labels, samples)
+        if field.record_type is None or not values:
+            continue
+        if field.label:
+            items = [((*key, label), item) for key, value in values for label, item in value.items()]
+            yield from _families(field.record_type, [*labels, field.label], items)
+        elif nested := [(key, value) for key, value in values if isinstance(value, fields.Record)]:
+            yield from _families(field.record_type, labels, nested)
 
-    def from_status(self, status: Mapping[str, Any]) -> Iterator[Metric]:
-        """Yield the metrics for a status, skipping those whose fields the status lacks.
 
-        Any field can be missing: a standby worker reports the status of a peer in another process, which may run
-        another version of zmqraft.
-        """
-        # By the convention of Prometheus, an info metric has the value 1, and its data is in the labels.
-        yield self._family(GaugeMetricFamily, "info", "The zmqraft version.", {(VERSION,): 1}, "version")
-        with _if_present:
-            yield self.gauge("has_leader", "Whether a leader is known.", status["leaderId"] is not None)
-        with _if_present:
-            yield self.gauge("is_leader", "Whether this peer is the leader.", status["state"] == "Leader")
-        for name, text, key in _GAUGES:
-            with _if_present:
-                yield self.gauge(name, text, status[key])
-        with _if_present:
-            snapshot = status["snapshot"]
-            yield self.gauge("snapshot_index", "Index of the last entry in the snapshot.", snapshot["logIndex"])
-            yield self.gauge("snapshot_bytes", "Size of the snapshot.", snapshot["dataSize"])
-        with _if_present:
-            yield self.gauge("members", "Number of members in this peer's configuration.", len(status["peers"]))
-        with _if_present:
-            text = "Number of members whose results have differed from this peer's, until the alarm is cleared."
-            yield self.gauge("diverged_members", text, len(status["diverged"]))
-        for name, text, key in _COUNTERS:
-            with _if_present:
-                yield self._counter(name, text, status[key])
-        for name, text, key in _COUNTERS_BY_REASON:
-            with _if_present:
-                samples = {(reason,): count for reason, count in status[key].items()}
-                yield self._family(CounterMetricFamily, name, text, samples, "reason")
-        for name, text, key, bounds in _HISTOGRAMS:
-            with _if_present:
-                histogram = HistogramMetricFamily(f"zmqraft_{name}", text, labels=["peer"])
+def _family(metric: fields.Metric, text: str, labels: Sequence[str], samples: _Samples) -> Metric:
+    name = f"zmqraft_{metric.name}"
+    if metric.type == fields.HISTOGRAM:
+        histogram = HistogramMetricFamily(name, text, labels=labels)
+        bounds = [*map(str, metric.bounds), "+Inf"]
+        for key, value in samples:
+            if len(value.counts) == len(bounds):
                 # The status has a separate count for each bucket, but Prometheus expects cumulative counts.
-                counts = accumulate(map(float, status[key]["counts"]))
-                upper_bounds = [*map(str, bounds), "+Inf"]
-                buckets = list(zip(upper_bounds, counts, strict=True))
-                histogram.add_metric([self._peer_id], buckets, float(status[key]["sum"]))
-                yield histogram
-        for name, text, key in _FOLLOWER_GAUGES:
-            with _if_present:
-                followers = status.get("followers", {}).items()
-                samples = {(peer_id,): values[key] for peer_id, values in followers if values[key] is not None}
-                yield self._family(GaugeMetricFamily, name, text, samples, "follower")
-        with _if_present:
-            text = "Whether the read replica follows its cluster."
-            yield self.gauge("read_replica_following", text, status["replica"]["problem"] is None)
-        for name, text, key in _READ_REPLICA_GAUGES:
-            with _if_present:
-                yield self.gauge(name, text, status["replica"][key])
-        if (objects := status.get("objects")) is not None:
-            yield from self._from_objects(objects)
-
-    def _from_objects(self, objects: Mapping[str, Any]) -> Iterator[Metric]:
-        with _if_present:
-            text = "Whether the replica of the objects is healthy."
-            yield self.gauge("replica_healthy", text, objects["failure"] is None)
-        for name, text, key in _OBJECT_COUNTERS:
-            with _if_present:
-                yield self._counter(name, text, objects[key])
-        for name, text, key in _OBJECT_GAUGES:
-            with _if_present:
-                value = objects[key]
-                yield self.gauge(name, text, len(value) if isinstance(value, list | dict) else value)
-        for name, text, key in _TABLE_GAUGES:
-            with _if_present:
-                sizes = {(path,): table[key] for path, table in objects["tables"].items()}
-                yield self._family(GaugeMetricFamily, name, text, sizes, "table")
-        with _if_present:
-            jobs = {}
-            for path, queue in objects["jobs"].items():
-                for state, count in queue["counts"].items():
-                    jobs[path, state] = count
-            yield self._family(GaugeMetricFamily, "jobs", "Number of jobs.", jobs, "queue", "state")
-        for name, text, key in _QUEUE_GAUGES:
-            with _if_present:
-                ages = {(path,): queue[key] for path, queue in objects["jobs"].items()}
-                yield self._family(GaugeMetricFamily, name, text, ages, "queue")
-        with _if_present:
-            # Each call must have exactly one outcome, but ``calls`` includes all others, and ``failed`` the bugs.
-            samples: dict[tuple[str, str], int] = {}
-            for command, counts in objects["commands"].items():
-                samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]
-                samples[command, "exception"] = counts["failed"] - counts["bugs"]
-                samples[command, "bug"] = counts["bugs"]
-                samples[command, "aborted"] = counts["aborted"]
-            text = "Number of commands and queries run as leader."
-            yield self._family(CounterMetricFamily, "commands", text, samples, "command", "outcome")
-        for name, text, key in _COMMAND_COUNTERS:
-            with _if_present:
-                totals = {(command,): counts[key] for command, counts in objects["commands"].items()}
-                yield self._family(CounterMetricFamily, name, text, totals, "command")
-
-    def gauge(self, name: str, text: str, value: float) -> Metric:
-        """Return a gauge with a single sample, which has no label besides ``peer``."""
-        return self._family(GaugeMetricFamily, name, text, {(): value})
-
-    def _counter(self, name: str, text: str, value: float) -> Metric:
-        """Return a counter with a single sample, which has no label besides ``peer``."""
-        return self._family(CounterMetricFamily, name, text, {(): value})
-
-    def _family(
-        self,
-        kind: type[GaugeMetricFamily | CounterMetricFamily],
-        name: str,
-        text: str,
-        samples: Mapping[Any, float],
-        *labels: str,
-    ) -> Metric:
-        """Return a metric family. The keys of ``samples`` are tuples with the values of ``labels``."""
-        family = kind(f"zmqraft_{name}", text, labels=["peer", *labels])
-        for label_values, value in samples.items():
-            family.add_metric([self._peer_id, *label_values], float(value))
-        return family
+                buckets = zip(bounds, accumulate(map(float, value.counts)), strict=True)
+                histogram.add_metric(key, [*buckets], float(value.sum))
+        return histogram
+    kind = CounterMetricFamily if metric.type == fields.COUNTER else GaugeMetricFamily
+    family = kind(name, text, labels=[*labels, *metric.labels])
+    for key, value in samples:
+        numbers = value if metric.labels else {(): value}
+        for own_key, number in numbers.items():
+            own_labels = (own_key,) if isinstance(own_key, str) else own_key
+            family.add_metric([*key, *own_labels], float(number))
+    return family

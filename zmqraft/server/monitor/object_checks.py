@@ -2,22 +2,20 @@
 
 `zmqraft.server.monitor.checks` runs these checks, and its module docstring has the rules that every check follows.
 
-The checks read only the field ``objects`` of the status that the peers report; see docs/monitoring.md, "Status". This
-module does not import `zmqraft.replicated`, because that import would slow down ``zmqraft status``.
+This module does not import `zmqraft.replicated`, because that import would slow down ``zmqraft status``.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
 from zmqraft.constants import NO_SPACE
-from zmqraft.server.monitor.findings import Finding, names
+from zmqraft.protocol.status.objects import Calls, Incident, Jobs
+from zmqraft.server.monitor.findings import Finding, names, sentence
 from zmqraft.server.monitor.probe import Cluster
-from zmqraft.utils.monitor import STATUS_ERRORS
 
 #: The cluster time is reported if it differs from the median clock by more than this many seconds.
 _TIME_OFFSET_MAX_S: Final = 60.0
@@ -33,11 +31,11 @@ _SLOW_CALLS_MIN: Final = 10
 
 def restore(cluster: Cluster) -> Iterator[Finding]:
     """Report a restored cluster that serves no requests yet."""
-    if (reason := cluster.restore_wait) is not None:
+    if reason := cluster.restore_wait:
         yield Finding(
             "unfinished restore",
             (),
-            f"{reason[0].upper()}{reason[1:]}.",
+            sentence(reason),
             "Keep the data directories that you move away: they may have writes that the restored cluster lacks.",
             blocks_writes=True,
             transient=True,
@@ -46,7 +44,7 @@ def restore(cluster: Cluster) -> Iterator[Finding]:
 
 def replicas(cluster: Cluster) -> Iterator[Finding]:
     """Report failed replicas, and threads that still run an aborted call."""
-    failed = {peer_id: each["failure"] for peer_id, each in cluster.objects.items() if each["failure"] is not None}
+    failed = {peer_id: each.failure for peer_id, each in cluster.objects.items() if each.failure is not None}
     have_all_failed = len(failed) == len(cluster.members)
     for peer_id, failure in failed.items():
         if have_all_failed:
@@ -64,7 +62,7 @@ def replicas(cluster: Cluster) -> Iterator[Finding]:
             blocks_writes=have_all_failed,
         )
     for peer_id, objects in cluster.objects.items():
-        if count := objects["abandonedThreads"]:
+        if count := objects.abandoned_threads:
             threads = "threads" if count > 1 else "thread"
             yield Finding(
                 "abandoned threads",
@@ -81,18 +79,18 @@ def migrations(cluster: Cluster) -> Iterator[Finding]:
     waiting: dict[str, list[str]] = {}
     outdated: dict[str, list[str]] = defaultdict(list)
     for peer_id, objects in cluster.objects.items():
-        for name, error in objects["failedMigrations"].items():
+        for name, error in objects.failed_migrations.items():
             yield Finding(
                 "failed migration",
                 (peer_id,),
                 f"The migration of {name} has failed on {peer_id}{cluster.quote(error)}.",
                 f"The log of {peer_id} has the details. Deploy a fix, or roll back to the previous code.",
             )
-        waiting |= objects["waitingMigrations"]
-        for name in objects["outdated"]:
+        waiting |= objects.waiting_migrations
+        for name in objects.outdated:
             outdated[name].append(peer_id)
     # Do not report a failed upgrade as waiting, too, even if members that are down still lack the new code.
-    failed = {name for objects in cluster.objects.values() for name in objects["failedMigrations"]}
+    failed = {name for objects in cluster.objects.values() for name in objects.failed_migrations}
     for name, ids in waiting.items():
         if name in failed:
             continue
@@ -119,9 +117,9 @@ def commands(cluster: Cluster) -> Iterator[Finding]:
     latest: dict[tuple[str, str], Finding] = {}
     ages: dict[tuple[str, str], float] = {}
     for peer_id, objects in cluster.objects.items():
-        for incident in objects["incidents"]:
-            key = (incident["command"], incident["kind"])
-            age = incident["ageSeconds"]
+        for incident in objects.incidents:
+            key = (incident.command, incident.kind)
+            age = incident.age_seconds
             # An incident must be within the window, and newer than the incident that it replaces.
             age_limit = ages.get(key, _INCIDENT_WINDOW_S)
             if age < age_limit:
@@ -133,15 +131,16 @@ def commands(cluster: Cluster) -> Iterator[Finding]:
         yield latest[key]
 
 
-def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
+def _incident(cluster: Cluster, peer_id: str, incident: Incident) -> Finding | None:
     """Return the finding for an incident, or None if the incident is not worth reporting."""
     objects = cluster.objects[peer_id]
-    name = incident["command"]
-    kind = incident["kind"]
-    detail = incident["detail"]
-    count = objects["commands"][name][kind]
-    calls = objects["commands"][name]["calls"]
-    frequency = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
+    name = incident.command
+    kind = incident.kind
+    detail = incident.detail
+    counters = objects.commands.get(name) or Calls.read({})
+    count = {"bugs": counters.bugs, "aborted": counters.aborted, "slow": counters.slow}.get(kind, 0)
+    calls = counters.calls
+    frequency = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident.age_seconds:.0f} s ago"
     if kind == "bugs":
         remedy = (
             f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
@@ -152,9 +151,9 @@ def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Fi
         remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
         message = f"{name} exceeded its time limit of {detail} {frequency}."
         return Finding("aborted command", (peer_id,), message, remedy)
-    cause = objects["slowCommands"].get(name)
+    cause = objects.slow_commands.get(name)
     if cause is not None:
-        remedy = f"{cause[0].upper()}{cause[1:]}."
+        remedy = sentence(cause)
     elif count < _SLOW_CALLS_MIN or 2 * count <= calls:
         return None  # A busy host makes any call slow now and then.
     else:
@@ -168,12 +167,12 @@ def timers(cluster: Cluster) -> Iterator[Finding]:
     if (objects := cluster.leader_objects) is None:
         return
     # The list is reversed so that the first timer of each state and command overwrites the later ones.
-    examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
+    examples = {(timer.state, timer.command): timer for timer in reversed(objects.timer_errors)}
+    counts = {"retrying": objects.retrying_timers, "waiting": objects.waiting_timers, "failed": objects.failed_timers}
     for (state, name), timer in sorted(examples.items()):
-        error = cluster.quote(timer["error"])
-        count = objects[f"{state}Timers"]
-        total = f"{state.capitalize()} timers in total: {count:,}"
-        if timer["error"] == NO_SPACE:
+        error = cluster.quote(timer.error)
+        total = f"{state.capitalize()} timers in total: {counts.get(state, 0):,}"
+        if timer.waits_for_space:
             message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
             remedy = "It runs as soon as there is space."
         elif state == "waiting":
@@ -183,10 +182,10 @@ def timers(cluster: Cluster) -> Iterator[Finding]:
                 "discard the timer with zmqraft timers cancel."
             )
         elif state == "retrying":
-            message = f"A timer for {name} has failed in attempt {timer['attempts']:,}{error}. {total}."
+            message = f"A timer for {name} has failed in attempt {timer.attempts:,}{error}. {total}."
             remedy = f"Deploy code in which {name} returns. A timer is retried for about three minutes."
         else:
-            evicted = f", and {objects['evictedTimers']:,} were evicted" if objects["evictedTimers"] else ""
+            evicted = f", and {objects.evicted_timers:,} were evicted" if objects.evicted_timers else ""
             message = f"A timer for {name} has failed, and is no longer retried{error}. {total}{evicted}."
             remedy = (
                 "Run zmqraft timers list. Fix the cause and use zmqraft timers retry, or use zmqraft timers cancel."
@@ -194,25 +193,30 @@ def timers(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(f"{state} timer", (), message, remedy)
 
 
+def _usage(size: int, quota: int) -> float:
+    """Return the used fraction of a quota, or 0 if the quota is unknown."""
+    return size / quota if quota else 0.0
+
+
 def quotas(cluster: Cluster) -> Iterator[Finding]:
     """Report quotas that are nearly used up."""
     if (objects := cluster.leader_objects) is None:
         return
-    state_usage = objects["size"] / objects["sizeMax"]
+    state_usage = _usage(objects.size, objects.size_max)
     if state_usage > _QUOTA_USAGE_MAX:
         yield Finding(
             "state quota",
             (),
-            f"The state uses {state_usage:.0%} of its quota of {objects['sizeMax']:,} bytes. New jobs are refused "
-            f"from 90%, and any growth from 100%. The largest parts are {objects['largest']}.",
+            f"The state uses {state_usage:.0%} of its quota of {objects.size_max:,} bytes. New jobs are refused "
+            f"from 90%, and any growth from 100%. The largest parts are {objects.largest}.",
             "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
             "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
             "cancel, or for a part named PATH._items, zmqraft kv delete --object PATH --prefix KEY.",
             blocks_writes=state_usage >= 1,
         )
-    key_usage = objects["idempotencySize"] / objects["idempotencySizeMax"]
-    window = objects["idempotencyWindowSeconds"]
-    window_min = objects["idempotencyWindowMinSeconds"]
+    key_usage = _usage(objects.idempotency_size, objects.idempotency_size_max)
+    window = objects.idempotency_window_seconds
+    window_min = objects.idempotency_window_min_seconds
     # A full quota is normal, as long as there are old keys to evict.
     if key_usage > _QUOTA_USAGE_MAX and window < 2 * window_min:
         yield Finding(
@@ -227,51 +231,48 @@ def quotas(cluster: Cluster) -> Iterator[Finding]:
 
 def describe_key_window(cluster: Cluster) -> str | None:
     """Return for how long idempotency keys are kept, if their quota is nearly full."""
-    objects = cluster.leader_objects or {}
-    with contextlib.suppress(*STATUS_ERRORS):
-        if objects["idempotencySize"] > _QUOTA_USAGE_MAX * objects["idempotencySizeMax"]:
-            window = objects["idempotencyWindowSeconds"]
-            return f"kept for {window:,.0f} s (guaranteed: {objects['idempotencyWindowMinSeconds']:,.0f} s)"
-    return None
+    objects = cluster.leader_objects
+    if objects is None or _usage(objects.idempotency_size, objects.idempotency_size_max) <= _QUOTA_USAGE_MAX:
+        return None
+    window = objects.idempotency_window_seconds
+    return f"kept for {window:,.0f} s (guaranteed: {objects.idempotency_window_min_seconds:,.0f} s)"
 
 
-def _job_queues(cluster: Cluster) -> Any:
+def _job_queues(cluster: Cluster) -> dict[str, Jobs]:
     """Return the leader's status of each job queue, by path. The result is empty if there is no leader."""
-    objects = cluster.leader_objects or {}
-    return objects.get("jobs", {})
+    return {} if cluster.leader_objects is None else cluster.leader_objects.jobs
 
 
 def describe_queues(cluster: Cluster) -> dict[str, str]:
     """Return a text with the numbers of jobs in each job queue, by the path of the queue."""
     descriptions = {}
-    with contextlib.suppress(*STATUS_ERRORS):
-        for path, queue in _job_queues(cluster).items():
-            ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
-            parts = []
-            for state, count in queue["counts"].items():
-                if not count:
-                    continue
-                part = f"{count:,} {state}"
-                if state in ages:
-                    part += f" (the oldest for {ages[state]:,.0f} s)"
-                parts.append(part)
-            descriptions[path] = ", ".join(parts) or "none"
+    for path, queue in _job_queues(cluster).items():
+        ages = {"ready": queue.oldest_ready_seconds, "running": queue.oldest_running_seconds}
+        parts = []
+        for state, count in queue.counts.items():
+            if not count:
+                continue
+            part = f"{count:,} {state}"
+            if state in ages:
+                part += f" (the oldest for {ages[state]:,.0f} s)"
+            parts.append(part)
+        descriptions[path] = ", ".join(parts) or "none"
     return descriptions
 
 
 def jobs(cluster: Cluster) -> Iterator[Finding]:
     """Report jobs that are stuck, wait too long for a worker, or need an operator."""
     for path, queue in _job_queues(cluster).items():
-        counts = queue["counts"]
+        counts = Counter(queue.counts)
         listing = f"zmqraft jobs list {cluster.option} --queue {path} --state"
-        if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
+        if (age := queue.oldest_without_timeout_seconds) > _JOB_AGE_MAX_S:
             yield Finding(
                 "long job",
                 (),
                 f"A job of {path} has been running for {age:,.0f} s, and has no timeout.",
                 f"If it is stuck, restart its worker, or use zmqraft jobs cancel --force. See: {listing} running",
             )
-        if (age := queue["oldestReadySeconds"]) > _JOB_AGE_MAX_S:
+        if (age := queue.oldest_ready_seconds) > _JOB_AGE_MAX_S:
             yield Finding(
                 "job backlog",
                 (),
@@ -299,17 +300,14 @@ def orphans(cluster: Cluster) -> Iterator[Finding]:
     # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
     if not cluster.objects or cluster.objects.keys() != cluster.members.keys():
         return
-    orphans_by_member = [set(objects["orphans"]) for objects in cluster.objects.values()]
+    orphans_by_member = [set(objects.orphans) for objects in cluster.objects.values()]
     for orphan in sorted(set.intersection(*orphans_by_member)):
-        if orphan.startswith("object "):
-            removal = "To delete it permanently, take a backup, and call peer.drop(name)."
-        else:
-            removal = "Or take a backup, raise version, and move or delete it in upgrade()."
         yield Finding(
             "orphaned data",
             (),
             f"No member's code has the stored {orphan}. Its data is kept, but unused.",
-            f"After a rollback, leave it for the newer code. {removal}",
+            "After a rollback, leave it for the newer code. Otherwise, take a backup. Then delete a whole object with "
+            "peer.drop(name), or raise version, and move or delete a part in upgrade().",
         )
 
 
@@ -323,9 +321,9 @@ def cluster_time(cluster: Cluster, typical_ahead_s: float) -> Iterator[Finding]:
     Yields:
         At most one finding.
     """
-    if cluster.leader is None:
+    if cluster.leader is None or cluster.leader_objects is None:
         return
-    offset_from_leader = (cluster.leader_objects or {}).get("timeOffsetSeconds")
+    offset_from_leader = cluster.leader_objects.time_offset_seconds
     if offset_from_leader is None:
         return
     # The leader reports the offset from its own clock. Convert that to an offset from the median clock.

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from zmqraft.client import ClusterInfo, LogInfo
-from zmqraft.server.engine.status import SECONDS
+from zmqraft.protocol.status import SECONDS
 from zmqraft.server.monitor import dashboard
 from zmqraft.server.monitor.dashboard import Dashboard
 from zmqraft.server.monitor.findings import Finding

@@ -28,8 +28,8 @@ def response(peer_id: str, applied: int = COMMIT_INDEX, **status: Any) -> PeerRe
     return PeerResponse(peer_id, f"tcp://{peer_id}:1", config, log, status=status, reported_id=peer_id)
 
 
-def replica(lag: int = 0, problem: str | None = None, **status: Any) -> PeerResponse:
-    return response("d", COMMIT_INDEX - lag, replica={"problem": problem}, **status)
+def replica(lag: int = 0, problem: str | None = None, delayed: bool = False, **status: Any) -> PeerResponse:
+    return response("d", COMMIT_INDEX - lag, replica={"problem": problem, "isDelayed": delayed}, **status)
 
 
 def cluster_with(spare: PeerResponse) -> Cluster:
@@ -82,7 +82,7 @@ def test_member_that_takes_itself_for_a_replica_cannot_vote() -> None:
 
 def test_damaged_replica_is_told_to_resync() -> None:
     spare = replica(damage=[{"path": "snap", "problem": "bad checksum", "repairable": True}])
-    finding = damage_finding(cluster_with(spare), "d", spare.status)
+    finding = damage_finding(cluster_with(spare), "d", spare.report)
     assert finding is not None
     assert "move the data directory away" in finding.remedy
 
@@ -150,7 +150,7 @@ def test_member_that_stays_is_told_to_confirm_a_move(key: bytes, has_moved: bool
 
 
 def test_replica_on_a_slow_link_still_follows() -> None:
-    cluster = cluster_with(replica(lag=7, problem="it is at least 9 s behind"))
+    cluster = cluster_with(replica(lag=7, problem="it is at least 9 s behind", delayed=True))
     assert cluster.describe_replicas() == "Read replicas: d lags by 7 entries."
     assert [finding.kind for finding in findings(cluster)] == ["replica on a slow link"]
     peer = Mock(**{"status.return_value": cluster.read_replicas[0].status, "engine.admission.is_restoring": False})

@@ -13,7 +13,7 @@ from zmqraft._logging import get_logger
 from zmqraft.config.settings import Settings
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RESYNC_REMEDY
-from zmqraft.protocol.peer_status import DELAYED, Rejection
+from zmqraft.protocol.peer_status import Rejection
 from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
 
@@ -57,12 +57,13 @@ class ReplicaHealth:
         catch_up = self._catch_up
         problem = self._outage(now)
         delay = catch_up.feed_delay(now)
-        if problem is None and delay > _FEED_DELAY_MAX:
+        is_delayed = problem is None and delay > _FEED_DELAY_MAX
+        if is_delayed:
             # The leader's commit index is queued behind the entries, so the lag in entries is unknown.
-            problem = f"{DELAYED} {delay:.0f} s behind, because its link is too slow for the cluster's writes"
+            problem = f"it is at least {delay:.0f} s behind, because its link is too slow for the cluster's writes"
         lag = catch_up.target_index - last_applied if problem is None else None
         silence = None if catch_up.served_at == -math.inf else round(now - catch_up.served_at, 3)
-        return {"lagEntries": lag, "lastContactSeconds": silence, "problem": problem}
+        return {"lagEntries": lag, "lastContactSeconds": silence, "problem": problem, "isDelayed": is_delayed}
 
     def check(self, now: float) -> None:
         """Forget a leader that does not serve this replica, so that it is not ready, and log why."""
