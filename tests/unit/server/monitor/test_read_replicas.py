@@ -107,7 +107,7 @@ def remedy(cluster: Cluster, peer_id: str = "d") -> str:
 )
 def test_link_tells_the_network_from_the_key(failure: str | None, advice: str) -> None:
     links = {"a": {"failure": failure, "problem": failure}}
-    text = remedy(cluster_with(replica(problem=SILENCE, authorizedKeys="digest", links=links)))
+    text = remedy(cluster_with(replica(problem=SILENCE, links=links)))
     assert advice in text
     assert ("key" in text) == (failure == "key_refused")
 
