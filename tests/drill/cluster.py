@@ -282,6 +282,14 @@ class DrillCluster(ProcessCluster):
             except OSError as error:
                 return f"{peer_id} is not ready: {error}"
 
+    def dashboard_headline(self, peer_id: str) -> str:
+        """Return the headline in the first event of a peer's dashboard."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.hosts[peer_id].address.www_port, WAIT_TIMEOUT_S)
+        with contextlib.closing(connection):
+            connection.request("GET", "/cluster")
+            line = next(line for line in connection.getresponse() if line.startswith(b"data: "))
+        return json.loads(line.removeprefix(b"data: "))["verdict"]["headline"]
+
     def wait_ready(self, *ids: str) -> None:
         """Wait for the members among these peers. No procedure has to wait for a spare."""
         for peer_id in sorted(self.members.intersection(ids)):

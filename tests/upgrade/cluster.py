@@ -14,7 +14,7 @@ from support.clusters.local_cluster import wait_for
 from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
 from support.network.namespaces import PORT, NamespaceNetwork
-from support.process import Process, program
+from support.process import Process, program, run_process
 from upgrade.releases import PYTHON, ZMQRAFT, Release
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
@@ -23,6 +23,8 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import split_key
 
 APP = program("upgraded_app")
+#: These findings come from the load of the machine, the crashes of the test, or the mix of releases.
+_HARMLESS_FINDINGS = {"slow disk", "disk filling", "many elections", "old version"}
 #: The command that runs a peer of each layer.
 LAYERS = {"log": ("run",), "state_machine": ("run", "--state-machine", f"{APP}:Words"), "objects": ("kv", "run")}
 REPLICA = "4"
@@ -83,6 +85,18 @@ class UpgradedCluster(ProcessCluster):
     def administer(self, release: Release, *arguments: str | Path) -> str:
         """Run a release's ``zmqraft`` command against this cluster."""
         return release.run(*arguments, "-c", self.config, "--timeout", str(WAIT_TIMEOUT_S))
+
+    def diagnose(self, release: Release) -> None:
+        """Check that a release's ``doctor`` understands every peer, and finds nothing wrong with the cluster."""
+
+        def is_healthy() -> bool:
+            options = ("--json", "-c", self.config, "--timeout", str(WAIT_TIMEOUT_S))
+            result = run_process(*ZMQRAFT, "doctor", *options, env=release.env)
+            print(result)
+            kinds = {json.loads(line)["problem"] for line in result.stdout.splitlines()}
+            return result.returncode == (1 if kinds else 0) and kinds <= _HARMLESS_FINDINGS
+
+        wait_for(is_healthy, f"a clean diagnosis by the {release.name} release")
 
     def restart(self, peer_id: str, release: Release, *, is_wiped: bool = False) -> None:
         """Restart a peer, which misses some writes."""

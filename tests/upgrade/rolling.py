@@ -55,6 +55,7 @@ def _replace_release(cluster: UpgradedCluster, source: Release, target: Release)
     cluster.restart("3", target)
     for release in (source, target):
         cluster.administer(release, "status")
+        cluster.diagnose(release)
     if cluster.layer == "state_machine":
         # A space adds no word. The command fails unless the followers' results for it match the leader's.
         cluster.administer(source, "alarm", "check", " ")

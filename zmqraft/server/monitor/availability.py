@@ -197,8 +197,8 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Admission
     """Return the remedy for a peer that may not vote yet. ``has_data`` is whether an admitted member has entries."""
     awaited = admission.waiting_for
     down = set(awaited) - {other.id for other in cluster.reachable}
-    if refusing_members(cluster):
-        return f"Check that the members accept the key and the secret of {peer.id}, which needs them to join."
+    if down and (refusing_members(cluster) or unseen_quorum(cluster)):
+        return f"Check that {peer.id} can reach {names(down)}, and that it has their secret and an authorized key."
     if not awaited and admission.state == "bootstrapping":
         return f"Check that {peer.id} lists all members. Only if no cluster exists: zmqraft bootstrap {cluster.option}"
     if not awaited:
