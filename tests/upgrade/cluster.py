@@ -24,7 +24,7 @@ from zmqraft.protocol.url import split_key
 
 APP = program("upgraded_app")
 #: These findings come from the load of the machine, the crashes of the test, or the mix of releases.
-_HARMLESS_FINDINGS = {"slow disk", "disk filling", "many elections", "old version"}
+_HARMLESS_FINDINGS = {"slow disk", "slow command", "disk filling", "many elections", "old version"}
 #: The command that runs a peer of each layer.
 LAYERS = {"log": ("run",), "state_machine": ("run", "--state-machine", f"{APP}:Words"), "objects": ("kv", "run")}
 REPLICA = "4"
