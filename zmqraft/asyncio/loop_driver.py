@@ -26,7 +26,7 @@ import zmq
 from zmqraft._process import check_process, running_loop
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.requester import CallQueue, RequestFutureBase
+from zmqraft.client.io.requester import BatchingQueue, RequestFutureBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
@@ -133,9 +133,9 @@ class Waiter(RequestFutureBase):
 
 @types.coroutine
 def call_result(
-    queue: CallQueue, data: object, request_id: bytes | None, timeout: float | None
+    queue: BatchingQueue, data: object, request_id: bytes | None, timeout: float | None
 ) -> Generator[Any, None, Any]:
-    """Make a call, and wait for its result. This is faster than awaiting the future of `CallQueue.submit`."""
+    """Make a call, and wait for its result. This is faster than awaiting the future of `BatchingQueue.submit`."""
     driver: Any = queue.driver
     waiter = Waiter(driver)
     if request_id or not queue.put_seated(data, timeout, waiter):

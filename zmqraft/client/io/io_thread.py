@@ -38,7 +38,7 @@ from zmqraft._process import (
 )
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
-from zmqraft.client.io.requester import CallQueue, RequestFutureBase
+from zmqraft.client.io.requester import BatchingQueue, RequestFutureBase
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
@@ -245,8 +245,8 @@ class ThreadWaiter(RequestFutureBase):
             self._error = None  # Its traceback refers to this object, which would be a reference cycle.
 
 
-def begin_call(queue: CallQueue, data: object, request_id: bytes | None, timeout: float | None) -> ThreadWaiter:
-    """Queue a blocking call, whose caller must then wait for it at once. The errors are those of `CallQueue.submit`."""
+def begin_call(queue: BatchingQueue, data: object, request_id: bytes | None, timeout: float | None) -> ThreadWaiter:
+    """Queue a blocking call, whose caller must then wait for it at once. It raises like `BatchingQueue.submit`."""
     driver: Any = queue.driver
     waiter = ThreadWaiter(driver)
     if request_id or not queue.put_seated(data, timeout, waiter):

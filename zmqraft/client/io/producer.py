@@ -139,7 +139,7 @@ class Pipeline:
         self._queued_size = 0
         # Whether a batch has failed, so that nothing more may be transmitted.
         self._has_failed_batch = False
-        # A step is pending while these are equal. `CallQueue` explains why a flag would not work.
+        # A step is pending while these are equal. `BatchingQueue` explains why a flag would not work.
         self._step_count = 0
         self._scheduled_at_count = -1
         requester.driver.on_end = self._end

@@ -136,7 +136,7 @@ class Requester:
             self.driver.close_dropped(self._name)
 
 
-class CallQueue:
+class BatchingQueue:
     """Batches the calls of one kind, and returns a future for each. See docs/protocol.md, "Batched updates".
 
     While calls are queued, the queue holds *seats*: capacity that it has reserved for further small calls. Taking a
@@ -174,15 +174,15 @@ class CallQueue:
         self._seated_size_max = min(requester.options.data_size_max, _SEAT_SIZE)
         # The last ``timeout`` argument that was validated, and the seconds that it stands for.
         self._valid_timeout: tuple[float | None, float] = (None, requester.options.timeout or math.inf)
-        AFTER_FORK.add(self, CallQueue._revoke_seats)
+        AFTER_FORK.add(self, BatchingQueue._revoke_seats)
 
     def _revoke_seats(self) -> None:
         """Make each call of a forked child reach `Driver.check`, which a call with a seat skips."""
         self._seats.clear()
 
-    def sibling(self, new_request: RequestFactory) -> CallQueue:
+    def sibling(self, new_request: RequestFactory) -> BatchingQueue:
         """Return a queue for another kind of update. The calls of both queues are sent in one common order."""
-        sibling = CallQueue(self._requester, new_request)
+        sibling = BatchingQueue(self._requester, new_request)
         sibling.queued = self.queued
         sibling._blocked = self._blocked
         return sibling
@@ -353,7 +353,7 @@ class RequestFutureBase:
     """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
 
     #: The queue until the call has a request, and then the sink of that request. None after a cancellation.
-    owner: CallQueue | _Callers | None = None
+    owner: BatchingQueue | _Callers | None = None
     #: The request id that the caller has passed, if any.
     own_id: bytes | None = None
 

@@ -1,4 +1,4 @@
-"""`Call`, a pending request to the leader, and `CallQueue`, which groups calls into batches. Sans-I/O."""
+"""`Call`, a pending request to the leader, and `SendQueue`, which groups calls into batches. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ class Call:
         self.fail(error)
 
 
-class CallQueue:
+class SendQueue:
     """The calls of one kind that wait to be sent."""
 
     def __init__(self) -> None:
