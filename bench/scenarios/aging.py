@@ -84,7 +84,7 @@ class Rows(Replicated):
 
 
 def _store(peer: PeerBase) -> Store:
-    return peer._node.replica.state.store
+    return peer._node.local_copy.state.store
 
 
 def _state_size(peer: PeerBase) -> int:

@@ -91,7 +91,7 @@ class LaggingCluster(SimulatedCluster):
         return self.callers[self.behind.id]._node
 
     def await_catch_up(self, node: Node) -> None:
-        self.run_until(lambda: node.replica.state.position.log_index >= self.source.log.last_index - 1, 60.0)
+        self.run_until(lambda: node.local_copy.state.position.log_index >= self.source.log.last_index - 1, 60.0)
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def test_slow_reader_is_reported_until_it_catches_up(cluster: LaggingCluster, ki
     cluster.run(12.0)
     index = cluster.source.log.snapshot.index
     cluster.run_until(lambda: cluster.source.log.snapshot.index > index, 30.0, "the end of the wait")
-    assert node.replica.state.store.size < STATE_SIZE
+    assert node.local_copy.state.store.size < STATE_SIZE
     name = {"follower": cluster.behind.id, "learner": "a joining peer", "observer": "an observer"}[kind]
     assert cluster.status["laggingReaders"] == {name: "slow"}
     cluster.set_link(100 * WRITE_RATE)

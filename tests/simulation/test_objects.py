@@ -173,16 +173,16 @@ def test_first_call_finds_cluster_after_only_seed_is_lost(monkeypatch: pytest.Mo
 def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     """Seed 27000261: a member became the leader with a copy that was older than its log, and waited for itself."""
     scenario = Scenario("client")
-    member, copy = scenario.follower.machine, scenario.leader.machine.replica.state
+    member, copy = scenario.follower.machine, scenario.leader.machine.local_copy.state
     scenario.write()
     scenario.cluster.run(0.2)
-    expected = member.replica.state
+    expected = member.local_copy.state
     scenario.cluster.kill(scenario.leader.id)
-    member.replica.state = copy
-    member.replica.fail("corrupted")
+    member.local_copy.state = copy
+    member.local_copy.fail("corrupted")
     member.resume_from(copy)
     scenario.cluster.run(0.01)
-    assert member.replica.state == expected != copy
+    assert member.local_copy.state == expected != copy
 
 
 def test_recovery_may_forget_a_lock() -> None:
@@ -212,15 +212,15 @@ def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(cluster.network, "send", lambda *args, **more: args[:2] == cut or send(*args, **more))
     scenario.write()
     scenario.write()
-    follower.call_soon(partial(follower.machine.replica.fail, "corrupted"))
+    follower.call_soon(partial(follower.machine.local_copy.fail, "corrupted"))
     cluster.run(1.0)
-    index = follower.machine.replica.state.position.log_index
+    index = follower.machine.local_copy.state.position.log_index
     assert follower.machine.last_applied < index
     jobs = follower.work["applier jobs"]
     cluster.run(2.0)
     assert follower.work["applier jobs"] == jobs
     # The wait does not delay another repair.
-    follower.call_soon(partial(follower.machine.replica.fail, "corrupted"))
+    follower.call_soon(partial(follower.machine.local_copy.fail, "corrupted"))
     cluster.run(2.0)
     assert not follower.machine.has_failed
     monkeypatch.undo()
@@ -234,7 +234,7 @@ def test_leadership_reaches_the_only_healthy_replica() -> None:
     healthy, *failed = cluster.alive
     cluster.kill(healthy.id)
     for peer in failed:
-        peer.call_soon(partial(peer.machine.replica.fail, "corrupted"))
+        peer.call_soon(partial(peer.machine.local_copy.fail, "corrupted"))
     cluster.run(3.0)
     healthy.disk.sync_s = 0.02  # so that it is never the first to be ready for a transfer
     scenario.applications.start_peer(healthy.id)
@@ -242,17 +242,17 @@ def test_leadership_reaches_the_only_healthy_replica() -> None:
 
 
 class ReplicaLag:
-    """Makes the calls of an application see its replica ``seconds`` late."""
+    """Makes the calls of an application see its local copy ``seconds`` late."""
 
     def __init__(self, app: Application) -> None:
         self.seconds = 0.0
-        self._app, self._position = app, app.node.replica.state.position
+        self._app, self._position = app, app.node.local_copy.state.position
         self._session = app.caller._channel.session
         self._session.applied = lambda: self._position
         self._sample()
 
     def _sample(self) -> None:
-        self._app.process.call_later(self.seconds, partial(self._show, self._app.node.replica.state.position))
+        self._app.process.call_later(self.seconds, partial(self._show, self._app.node.local_copy.state.position))
         self._app.process.call_later(0.01, self._sample)
 
     def _show(self, position: Position) -> None:
@@ -403,7 +403,7 @@ def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None
         cluster.run(0.2)
         lag.seconds = 0.2
         scenario.app.spawn(lambda _: second._enter())
-        # The waiter renews every 0.5 s. Its second renewal follows the handoff, which its replica does not show yet.
+        # The waiter renews every 0.5 s. Its second renewal follows the handoff, which its local copy does not show yet.
         cluster.run(0.85)
         other.spawn(lambda _: first._exit(None))
         cluster.run(0.12)

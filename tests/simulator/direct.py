@@ -33,7 +33,7 @@ class SimulatedBlockingPath(BlockingPath):
         await self._process.sleep(self._process.random.choice(WAKE_UP_SECONDS))
         return decode_response(frames[:1]) if frames else self._receive()
 
-    async def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
+    async def _await_local_copy(self, applied: Callable[[], Position], position: Position) -> bool:
         changed, deadline = SimulatedSignal(self._process), self._process.now() + DIRECT_TIMEOUT
         self._session.wake_caller = changed.set
         while not applied().covers(position) and await changed.wait(deadline):

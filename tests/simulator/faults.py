@@ -488,7 +488,7 @@ class Faults:
         self.delivered[fault.kind] += 1
 
     def _state_corruption(self, fault: Fault, random: Random) -> None:
-        self._apps.corrupt_replica(random)
+        self._apps.corrupt_local_copy(random)
         self.delivered[fault.kind] += 1
 
     def _application_restart(self, fault: Fault, random: Random) -> None:

@@ -18,7 +18,7 @@ from simulator.environment import Violation
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
-from zmqraft.replicated.replica import State
+from zmqraft.replicated.local_copy import State
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
@@ -165,7 +165,7 @@ class ObjectHistory:
             raise Violation("state", f"after entry {len(self.stores) - 1}, the accounts are {stored}, not {expected}")
         return events
 
-    def check_replica(self, name: str, state: State) -> None:
+    def check_local_copy(self, name: str, state: State) -> None:
         """Check that a replica has the committed state of its position."""
         index, store = state.position.log_index, state.store
         expected = self.stores[index] if index < len(self.stores) else None

@@ -111,7 +111,7 @@ class LoopPath(DirectPath):
             self._driver.wake()
         else:
             self._session.complete(call, response.position, result, now)
-            if not call.sink.done():  # The session holds the result until the local replica has caught up.
+            if not call.sink.done():  # The session holds the result until the local copy has caught up.
                 self._driver.wake()
         self._release(call)
 

@@ -1,7 +1,7 @@
 """Copies selected records from the leader's state, so that a command's cost does not grow with unrelated data.
 
 The leader keeps one version of its state for a caller that is copying it, and sends the records after any *cursor*
-(`ReadState`). A replica continues each request where the last has ended. An `Excerpt` skips ahead instead.
+(`ReadState`). An observer continues each request where the last has ended. An `Excerpt` skips ahead instead.
 
 A snapshot consists of *trees*, in the order of their names: one with the records of each space, and one with the
 insertion order of each space that keeps it. A tree is sent in *parts*.

@@ -455,7 +455,7 @@ _STATUSES: Final = {status.value: status for status in Status}
 class Response(NamedTuple):
     """The response to a request.
 
-    With `Status.OK`, a replica that has applied the log up to ``position`` includes the effects of the request.
+    With `Status.OK`, a local copy that has applied the log up to ``position`` includes the effects of the request.
     """
 
     status: Status

@@ -185,7 +185,7 @@ class _MemoryPeerBase(PeerBase):
 
     def _check_timers(self) -> None:
         """Raise CommandError if a timer has a problem that was not reported yet."""
-        spaces = self._node.replica.state.store.spaces
+        spaces = self._node.local_copy.state.store.spaces
         errors = {}
         for state, space_name in timers.PROBLEMS.items():
             for timer_id, timer in timers.list_timers(spaces, space_name):
@@ -214,7 +214,7 @@ class _MemoryPeerBase(PeerBase):
         classes = self._types if types is None else value_types(types)
         node = self._node
         catalog = self._catalog_of(objects, classes)
-        store = self._node.replica.state.store
+        store = self._node.local_copy.state.store
         compatibility.check(catalog, store, expects_all_objects=False).verify()
         # Try all migrations on a copy of the data first. If one fails, the peer still has its old code and data.
         trial = InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)
@@ -231,7 +231,7 @@ class _MemoryPeerBase(PeerBase):
             executor = await self._settle()
         await self._run_round()
         _check_migrations(executor)
-        orphans = compatibility.check(catalog, node.replica.state.store, expects_all_objects=True).orphans
+        orphans = compatibility.check(catalog, node.local_copy.state.store, expects_all_objects=True).orphans
         if orphans:
             warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=stacklevel)
 

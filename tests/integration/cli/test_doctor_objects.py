@@ -301,7 +301,7 @@ def test_rolling_deploys(hosts: Hosts) -> None:
 
 def test_failed_replica(hosts: Hosts) -> None:
     peer = hosts.deploy("a", Office())
-    peer._node.replica.fail("the checksum differs")
+    peer._node.local_copy.fail("the checksum differs")
     (finding,) = hosts.expect("failed replica")
     assert finding.blocks_writes
     cluster = dataclasses.replace(hosts.probe(), members=hosts.urls | {"b": "", "c": ""})

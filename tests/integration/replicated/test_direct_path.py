@@ -23,13 +23,13 @@ from zmqraft import asyncio as aio
 from zmqraft.client.io import io_thread
 from zmqraft.errors import ClosedError, RequestTimeoutError
 from zmqraft.replicated.caller import direct
-from zmqraft.replicated.node import replica_channel
+from zmqraft.replicated.node import channel
 from zmqraft.server.engine import _queues
 
 #: Seconds that never pass, so that a call leaves the path only for the reason under test.
 FOREVER_S = 1e5
 #: The files in which a blocking caller shares state with other threads.
-SHARED_FILES = {direct.__file__, io_thread.__file__, _process.__file__, replica_channel.__file__, _queues.__file__}
+SHARED_FILES = {direct.__file__, io_thread.__file__, _process.__file__, channel.__file__, _queues.__file__}
 
 
 def set_direct_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:

@@ -107,7 +107,7 @@ def test_newer_entry_is_refused_by_observer_cli_and_restart(
     wait_for(lambda: observer._node.error, "the observer to stop")
     with pytest.raises(PeerFailedError, match=REFUSAL):
         observer.refresh()
-    assert observer._node.replica.failure_count == 0
+    assert observer._node.local_copy.failure_count == 0
 
     assert_refused(command_line(single, "history"))
     assert_refused(command_line(single, "backup", single.directory / "backup"))
@@ -125,7 +125,7 @@ def test_newer_entry_stops_a_follower(cluster: EmbeddedCluster, monkeypatch: pyt
     wait_for(lambda: any(node.error for node in nodes), "a follower to stop")
     with pytest.raises(PeerFailedError, match=REFUSAL):
         raise next(node.error for node in nodes if node.error)
-    assert [node.replica.failure_count for node in nodes] == [0, 0, 0]
+    assert [node.local_copy.failure_count for node in nodes] == [0, 0, 0]
 
 
 def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,13 +143,13 @@ def test_member_does_not_repair_newer_data(has_failed: bool) -> None:
     """A repair would end with a compaction, which deletes that data."""
     machine = member.Member("a", catalog_of(Shop()), ObjectLimits(), Mock(), lambda: None)
     if has_failed:
-        machine.replica.fail("an earlier problem")
+        machine.local_copy.fail("an earlier problem")
     entry = LogEntry(1, 1, EntryType.STATE, new_request_id(), NEWER_PREFIX + b"anything")
     with pytest.raises(PeerFailedError, match=REFUSAL):
         machine.apply_entries(EntryBatch.from_entries([entry]), 1)
     with pytest.raises(PeerFailedError, match=REFUSAL):
         machine.restore(Mock(index=5, chunks=lambda: [NEWER_PREFIX + b"anything"]))
-    assert machine.replica.failure_count == has_failed
+    assert machine.local_copy.failure_count == has_failed
 
 
 @pytest.mark.parametrize("values", [[NEWER_PREFIX + b"snapshot"], [packed(NEWER_PREFIX + b"entry")]])

@@ -187,11 +187,11 @@ class EmbeddedCluster(contextlib.ExitStack):
         """Add the attribute ``stray`` to the `Shop` in one peer's memory. `elect` another one first."""
 
         def flip() -> None:
-            replica = self.peers[peer_id]._node.replica
-            with replica._lock:  # The applier's thread may still be busy.
-                store = replica.state.store
+            local_copy = self.peers[peer_id]._node.local_copy
+            with local_copy._lock:  # The applier's thread may still be busy.
+                store = local_copy.state.store
                 spaces = store.spaces | {"Shop": store.space("Shop").write(b"stray", b"\x63")}
-                replica.state = replica.state._replace(store=store._replace(spaces=spaces))
+                local_copy.state = local_copy.state._replace(store=store._replace(spaces=spaces))
 
         self.peers[peer_id].refresh()
         with self.stalled(peer_id):

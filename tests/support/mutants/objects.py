@@ -78,8 +78,8 @@ OBJECTS = (
         changed(
             ReadWorker,
             "_serve_queries",
-            "self._leadership.replica.state",
-            "self._leadership.replica.state._replace(store=[self._leadership.replica.state.store, "
+            "self._leadership.local_copy.state",
+            "self._leadership.local_copy.state._replace(store=[self._leadership.local_copy.state.store, "
             "*self._leadership.host.machine._leader.writes.collect_appended().values()][-1])",
         ),
     ),
@@ -109,7 +109,7 @@ OBJECTS = (
     Mutant(
         "objects: a process reads its replica before it has caught up",
         "",
-        changed(Node, "_catch_up", "position is None or not replica.state.position.covers(position)", "False"),
+        changed(Node, "_catch_up", "position is None or not local_copy.state.position.covers(position)", "False"),
     ),
     # At most once, with the result.
     Mutant(

@@ -11,8 +11,8 @@ from typing import Any, Final, Protocol
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError
 from zmqraft.replicated.messages import BATCH_SIZE, CALLS_MAX, Operation
 
-#: The `RequestTimeoutError.problem` of a call that the leader has completed, but the local replica has not applied.
-REPLICA_LAG: Final = "the local replica did not catch up in time"
+#: The `RequestTimeoutError.problem` of a call that the leader has completed, but the local copy has not applied.
+LOCAL_COPY_LAG: Final = "the local replica did not catch up in time"
 
 
 class Sink(Protocol):
@@ -43,7 +43,7 @@ class Call:
 
     __slots__ = (
         "arguments",
-        "awaits_replica",
+        "awaits_local_copy",
         "code",
         "deadline",
         "is_urgent",
@@ -74,8 +74,8 @@ class Call:
         #: The encoded `Code`, which describes the caller's version and classes to the leader.
         self.code = code
         self.deadline = deadline
-        #: Whether the call only completes once the local replica has applied it; see `CallSession.applied`.
-        self.awaits_replica = True
+        #: Whether the call only completes once the local copy has applied it; see `CallSession.applied`.
+        self.awaits_local_copy = True
         #: Whether the call goes to the front of its queue.
         self.is_urgent = False
         #: Why the call was postponed, if it was.
@@ -116,7 +116,7 @@ class Call:
             error = RequestTimeoutError(f"{self.name} timed out before it was run, so nothing was changed{detail}")
         else:
             error = self.outcome_unknown(waiting + detail)
-        error.problem = waiting if waiting == REPLICA_LAG else problem
+        error.problem = waiting if waiting == LOCAL_COPY_LAG else problem
         self.fail(error)
 
 

@@ -48,7 +48,7 @@ from zmqraft.replicated.messages import (
     encode_request,
 )
 
-#: Seconds for which a call on the path waits for its response, and then for the local replica.
+#: Seconds for which a call on the path waits for its response, and then for the local copy.
 DIRECT_TIMEOUT: Final = 0.1
 #: The path opens after this many sequential calls in a row.
 _STREAK_LENGTH: Final = 8
@@ -290,11 +290,13 @@ class BlockingPath(DirectPath):
             result = result_of(response)
             if response is None or result is None:
                 outcome = self._hand_over(call, response)
-            elif self._session.applied is None or await self._await_replica(self._session.applied, response.position):
-                # Either this process has no replica, or the replica has applied the call in time.
+            elif self._session.applied is None or await self._await_local_copy(
+                self._session.applied, response.position
+            ):
+                # Either this process has no local copy, or the local copy has applied the call in time.
                 outcome = result
             else:
-                # The session waits for the lagging replica, until the call's deadline.
+                # The session waits for the lagging local copy, until the call's deadline.
                 outcome = partial(self._session.complete, call, response.position, result)
             self._release(call)
         except BaseException:
@@ -326,13 +328,14 @@ class BlockingPath(DirectPath):
         self._poller.poll(round(DIRECT_TIMEOUT * 1000))
         return self._receive()
 
-    async def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
-        """Return whether the local replica reaches a position in time."""
+    async def _await_local_copy(self, applied: Callable[[], Position], position: Position) -> bool:
+        """Return whether the local copy reaches a position in time."""
         if applied().covers(position):
             return True
         changes: SimpleQueue[None] = SimpleQueue()
         deadline = time.monotonic() + DIRECT_TIMEOUT
-        # Register the callback before the loop checks the position again, so that no change of the replica is missed.
+        # Register the callback before the loop checks the position again, so that no change of the local copy is
+        # missed.
         self._session.wake_caller = partial(changes.put, None)
         try:
             while not applied().covers(position):

@@ -28,7 +28,7 @@ from zmqraft.errors import (
     RequestTimeoutError,
     ZmqRaftError,
 )
-from zmqraft.replicated.caller.call_queue import REPLICA_LAG, Call, CallKind
+from zmqraft.replicated.caller.call_queue import LOCAL_COPY_LAG, Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.session import Routine, Task
 from zmqraft.replicated.messages import WATCH_WAIT, WatchTable, decode_result
@@ -100,8 +100,8 @@ async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) 
             return keeper
 
 
-def _is_replica_lag(error: ZmqRaftError) -> bool:
-    return isinstance(error, RequestTimeoutError) and error.problem == REPLICA_LAG
+def _is_local_copy_lag(error: ZmqRaftError) -> bool:
+    return isinstance(error, RequestTimeoutError) and error.problem == LOCAL_COPY_LAG
 
 
 class LeaseKeeper:
@@ -130,7 +130,7 @@ class LeaseKeeper:
         self._is_opening = False
         # Whether the cluster may have granted the lease, so that it needs a release.
         self._may_exist = False
-        # Whether `_await_replica` has succeeded. That wait may have used up the timeout, which then proves no stall.
+        # Whether `_await_local_copy` has succeeded. That wait may have used up the timeout, which then proves no stall.
         self._has_caught_up = False
         self._is_acquired = False
         # Whether the session's thread has handled `stop`.
@@ -184,7 +184,7 @@ class LeaseKeeper:
                 raise LockTimeoutError(message)
             problem = self._session.connector.search_problem or getattr(self._last_failure, "problem", None)
             if problem is None and self._session.is_waiting:
-                problem = REPLICA_LAG
+                problem = LOCAL_COPY_LAG
             cause = problem or self._last_failure or "no response from a leader"
             error = RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
             error.problem = problem
@@ -304,14 +304,14 @@ class LeaseKeeper:
         data = codec.encode({"lease": self.id, **arguments})
         call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, key=None, deadline=deadline)
         # A new holder must be able to read what the previous holder wrote. So any call that can report the handoff of
-        # the lock waits for the local replica. A holder's renewals do not wait, because a lagging replica must not make
+        # the lock waits for the local copy. A holder's renewals do not wait, because a lagging local copy must not make
         # them late.
-        call.awaits_replica = method != "renew" or self._is_queued
+        call.awaits_local_copy = method != "renew" or self._is_queued
         result = yield call
         return decode_result(codec, result)
 
-    def _await_replica(self) -> Routine[None]:
-        """Clear `CallSession.is_lagging` if the local replica catches up within the time limit of a call.
+    def _await_local_copy(self) -> Routine[None]:
+        """Clear `CallSession.is_lagging` if the local copy catches up within the time limit of a call.
 
         Until then, this process neither requests a lock nor renews a place in its queue. It could not enter the lock,
         and would only keep it from all others.
@@ -332,19 +332,19 @@ class LeaseKeeper:
         while self._error is None:
             try:
                 if self.terms.name is not None and self._session.is_lagging:
-                    yield from self._await_replica()
+                    yield from self._await_local_copy()
                     continue
                 yield from self._request_lease()
                 break
             except (RequestTimeoutError, DiskFullError) as error:
                 self._last_failure = error
                 self._may_exist = True
-                self._session.is_lagging |= _is_replica_lag(error)
+                self._session.is_lagging |= _is_local_copy_lag(error)
                 if not self.terms.timeout:
                     self._fail(error)
-                elif _is_replica_lag(error):
+                elif _is_local_copy_lag(error):
                     # This lease may have the lock, so let `acquire` release it and start over.
-                    self._fail(LeaseLostError(REPLICA_LAG))
+                    self._fail(LeaseLostError(LOCAL_COPY_LAG))
                 else:
                     yield self._driver.now() + _RETRY_DELAY
             except Exception as error:
@@ -390,7 +390,7 @@ class LeaseKeeper:
         """Handle the state of the request for the lock, as reported by the cluster. It is None for a plain lease."""
         is_handoff = self._is_queued and request is not None and request.is_held
         if is_handoff:
-            # Start a new routine for the renewals, because the old one may be stuck waiting for a lagging replica.
+            # Start a new routine for the renewals, because the old one may be stuck waiting for a lagging local copy.
             self._spawn(self._renew(is_queued=False), is_urgent=True)
         # Never replace a request that holds the lock. The response to a renewal can be older than the handoff that the
         # watch has already reported.
@@ -438,7 +438,7 @@ class LeaseKeeper:
             sent_at = driver.boot_time()
             try:
                 if is_queued and self._session.is_lagging:
-                    yield from self._await_replica()
+                    yield from self._await_local_copy()
                     continue
                 revision, request = yield from self._call("renew", ttl)
                 self._on_renewed(sent_at, revision, request)
@@ -447,7 +447,7 @@ class LeaseKeeper:
                 return
             except ZmqRaftError as error:
                 self._last_failure = error
-                self._session.is_lagging |= _is_replica_lag(error)
+                self._session.is_lagging |= _is_local_copy_lag(error)
                 yield driver.now() + _RETRY_DELAY
 
     def _await_turn(self) -> Routine[None]:

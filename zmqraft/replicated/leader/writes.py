@@ -19,6 +19,7 @@ from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import KeyRole
 from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal
 from zmqraft.replicated.leader.leadership import Leadership
+from zmqraft.replicated.local_copy import State
 from zmqraft.replicated.messages import (
     Announce,
     Commands,
@@ -32,7 +33,6 @@ from zmqraft.replicated.messages import (
     not_understood,
     refusal,
 )
-from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.records import Store
 from zmqraft.server.host.interface import Shortage
 
@@ -94,7 +94,7 @@ class Writes:
         """Move the proposals that the log has accepted to `_appended`, under their indexes. Runs in any thread.
 
         Returns:
-            The store after each entry that is not applied yet, by term and index. The replica can use these stores
+            The store after each entry that is not applied yet, by term and index. The local copy can use these stores
             instead of applying the entries again.
         """
         with self._lock:
@@ -151,7 +151,7 @@ class Writes:
         self.collect_appended()
         with self._lock:
             proposals = [*self._appended.values()]
-            store = proposals[-1].store if proposals else self._leadership.replica.state.store
+            store = proposals[-1].store if proposals else self._leadership.local_copy.state.store
         # The thread of an earlier executor may still be running. The queue increments its generation at each refusal,
         # and ignores an executor that passes an older generation.
         generation = self.queue.generation

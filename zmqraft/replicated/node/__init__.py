@@ -4,7 +4,7 @@ Every process that calls objects has a `CallSession` (`caller.session`), which s
 that also holds a copy of the state has a `Node`, which owns these parts::
 
     Node                the lifecycle: start, catch up, repair, close
-      Replica           the committed state
+      LocalCopy         the committed state
       Member            only in a voting peer: the state machine that Raft drives
         Leader          only while that peer leads: routes each request
           Writes        feeds the executor, and follows its proposals into the log

@@ -15,7 +15,7 @@ from typing import Final
 
 from zmqraft.api import LogBase
 from zmqraft.config.settings import ObjectLimits
-from zmqraft.replicated.replica import State
+from zmqraft.replicated.local_copy import State
 from zmqraft.replicated.store import entries
 
 #: The number of entries that are searched for a time. Only entries with transactions have one, in their header.

@@ -41,7 +41,7 @@ from zmqraft.errors import (
     SchemaError,
     ZmqRaftError,
 )
-from zmqraft.replicated.caller.call_queue import REPLICA_LAG
+from zmqraft.replicated.caller.call_queue import LOCAL_COPY_LAG
 from zmqraft.replicated.caller.calls import CallerBase, callee_of, channel_of, check_wait
 from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.client import ClientBase
@@ -1006,8 +1006,8 @@ class Consumer(Generic[_T]):
 
     async def _call_taking(self, method: object, *args: Any, **kwargs: Any) -> Any:
         """Like `_call`, for a command that takes a job."""
-        # On a peer, a call only returns once the local replica has applied it. So this timeout limits how long a
-        # stalled replica can hold up a job that the worker has taken.
+        # On a peer, a call only returns once the local copy has applied it. So this timeout limits how long a
+        # stalled local copy can hold up a job that the worker has taken.
         timeout = min(max(self._timeout, self._ttl), _TAKE_INTERVAL)
         return await self._call(method, *args, timeout=timeout, label=self._label, **kwargs)
 
@@ -1021,9 +1021,9 @@ class Consumer(Generic[_T]):
             self._lease.stop()
 
     def _drop_lease_if_lagging(self, error: Exception) -> None:
-        # If the local replica lags, the lease may hold a job that cannot start here. The renewals of the lease would
+        # If the local copy lags, the lease may hold a job that cannot start here. The renewals of the lease would
         # still succeed, so stop them. The lease then expires, and another worker gets the job.
-        if isinstance(error, RequestTimeoutError) and error.problem == REPLICA_LAG and self._held_lease():
+        if isinstance(error, RequestTimeoutError) and error.problem == LOCAL_COPY_LAG and self._held_lease():
             self._drop_lease()
 
     async def _back_off(self, error: Exception, deadline: float) -> None:

@@ -1,1 +1,1 @@
-"""The replicated store: encoded records, which every replica holds without any application code."""
+"""The replicated store: encoded records, which every local copy holds without any application code."""

@@ -124,7 +124,7 @@ def apply(store: Store, term: int, data: bytes) -> Store:
 
     Raises:
         ReplicaFailedError: The entry was computed from another state, or has another result than on the leader.
-        NotSupportedError: The entry has a format that this version cannot read. The replica is not damaged in that
+        NotSupportedError: The entry has a format that this version cannot read. The local copy is not damaged in that
             case, so it must not be repaired.
     """
     try:

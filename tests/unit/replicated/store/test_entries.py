@@ -1,4 +1,4 @@
-"""Splices, log entries and their fragments, snapshots, and the replica that applies them."""
+"""Splices, log entries and their fragments, snapshots, and the local copy that applies them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from support.virtual.executors import NO_DATA, contents, reloaded
 from zmqraft.errors import CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.replicated.local_copy import LocalCopy, State
 from zmqraft.replicated.messages import Position
-from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SnapshotLoader, Store, Write, WriteSet, splice
 
@@ -123,22 +123,22 @@ def test_rejects_snapshot_with_damaged_order() -> None:
 def test_replica_skips_known_entries_and_waits_at_a_gap() -> None:
     first, (one,) = entry(NO_DATA, ("s", b"k", b"1"))
     second, (two,) = entry(first, ("s", b"k", b"2"))
-    replica = Replica("a", lambda: None)
-    replica.apply(batch(2, two))
-    assert replica.state == State()
-    replica.apply(batch(1, one))
-    replica.apply(batch(1, one, two))
-    assert (replica.state, replica.failure) == (State(Position(b"id 1", 1, 2), second), None)
+    local_copy = LocalCopy("a", lambda: None)
+    local_copy.apply(batch(2, two))
+    assert local_copy.state == State()
+    local_copy.apply(batch(1, one))
+    local_copy.apply(batch(1, one, two))
+    assert (local_copy.state, local_copy.failure) == (State(Position(b"id 1", 1, 2), second), None)
 
 
 def test_failed_replica_keeps_last_state_until_replaced() -> None:
     first, (one,) = entry(NO_DATA, ("s", b"k", b"1"))
     _, (two,) = entry(first, ("s", b"k", b"2"))
-    replica = Replica("a", lambda: None)
-    replica.apply(batch(1, one, b"raw update"))
-    replica.apply(batch(2, two))
-    replica.replace(State(), force=False)
-    assert replica.state.store == first
-    assert replica.failure == "cannot apply entry 2: the entry is not a transaction"
-    replica.replace(State(), force=True)
-    assert (replica.state, replica.failure) == (State(), None)
+    local_copy = LocalCopy("a", lambda: None)
+    local_copy.apply(batch(1, one, b"raw update"))
+    local_copy.apply(batch(2, two))
+    local_copy.replace(State(), force=False)
+    assert local_copy.state.store == first
+    assert local_copy.failure == "cannot apply entry 2: the entry is not a transaction"
+    local_copy.replace(State(), force=True)
+    assert (local_copy.state, local_copy.failure) == (State(), None)

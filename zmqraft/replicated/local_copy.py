@@ -1,4 +1,4 @@
-"""`Replica`, one process's copy of the committed state. It applies the entries of the log, and verifies each one."""
+"""`LocalCopy`, one process's copy of the committed state. It applies the entries of the log, and verifies each one."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class State(NamedTuple):
     store: Store = Store({})
 
 
-class Replica:
+class LocalCopy:
     """A copy of the committed state, to which log entries are applied in order.
 
-    If an entry does not match the state, the replica *fails*: it keeps its last verified state until its owner repairs
+    If an entry does not match the state, the copy *fails*: it keeps its last verified state until its owner repairs
     it with a copy of the leader's state. The methods are thread-safe, because several threads take part in a repair.
 
     ``on_change`` is called after ``state`` or ``failure`` has changed, in the thread that changed it.
@@ -35,7 +35,7 @@ class Replica:
     def __init__(self, name: str, on_change: Callable[[], None]) -> None:
         #: The latest verified state.
         self.state = State()
-        #: The reason why the replica has failed, or None. No entry is applied until `replace` clears the failure.
+        #: The reason why the local copy has failed, or None. No entry is applied until `replace` clears the failure.
         self.failure: str | None = None
         self.failure_count = 0
         self._name = name

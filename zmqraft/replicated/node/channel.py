@@ -1,7 +1,7 @@
 """The `Channel` of a `Peer` or an `Observer`, which also decides what state their objects show.
 
 A channel carries the application's calls to the leader, through a `CallSession`. Its *driver* runs that session, either
-in an I/O thread or in an event loop. The *first catch-up* is the moment at which the replica has everything that was
+in an I/O thread or in an event loop. The *first catch-up* is the moment at which the local copy has everything that was
 committed before the start. Until then, the objects cannot be read, and no call is sent.
 """
 
@@ -29,11 +29,11 @@ from zmqraft.replicated.store.view import View
 _RUNNING: Final = Phase.RUNNING
 
 
-class ReplicaChannel(Channel):
+class LocalCopyChannel(Channel):
     """Connects a node with the application: its objects, its calls and its callbacks.
 
     Args:
-        node: The node whose replica the objects show.
+        node: The node whose local copy the objects show.
         is_stepwise: Whether the objects move on to a newer state only in the driver's thread. In an event loop, they
             then change only while the application awaits something. If false, each read sees the latest state.
         timeout: The seconds for which a read waits for the first catch-up. A stepwise read never waits.
@@ -55,7 +55,7 @@ class ReplicaChannel(Channel):
         # The "leader" events that wait for the first catch-up, because their callbacks may read the objects.
         self._leader_events: deque[tuple[str | None, str]] = deque()
         # The store that stepwise objects show until the next `advance`. It is None until they are read again, and in
-        # that time, a change of the replica need not wake the driver.
+        # that time, a change of the local copy need not wake the driver.
         self._shown: Store | None = None
         self._shown_lock = threading.RLock()
         # The routing and the members that were last passed to the session.
@@ -75,7 +75,7 @@ class ReplicaChannel(Channel):
         self.adopt_objects()
 
     def adopt_objects(self) -> None:
-        """Attach the objects in the node's catalog to a new `View`, so that they show the replica's state."""
+        """Attach the objects in the node's catalog to a new `View`, so that they show the local copy's state."""
         node = self.node
         latest = self._stepwise_store if self._is_stepwise else self._store
         view = View(node.catalog, latest, node.platform.wall_seconds)
@@ -121,7 +121,7 @@ class ReplicaChannel(Channel):
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether the replica has everything that was committed before the start, so that it may be read."""
+        """Whether the local copy has everything that was committed before the start, so that it may be read."""
         started = self.node.started
         return started.done() and started.exception() is None
 
@@ -170,7 +170,7 @@ class ReplicaChannel(Channel):
     def _store(self) -> Store:
         if self._reader_id != current_pid():
             self._check_readable()
-        return self.node.replica.state.store
+        return self.node.local_copy.state.store
 
     def _stepwise_store(self) -> Store:
         if self._reader_id != current_pid():
@@ -178,7 +178,7 @@ class ReplicaChannel(Channel):
         if (store := self._shown) is None:
             with self._shown_lock:
                 # Another thread may have chosen a store since the check above.
-                store = self._shown or self.node.replica.state.store
+                store = self._shown or self.node.local_copy.state.store
                 self._shown = store
         return store
 
@@ -187,7 +187,7 @@ class ReplicaChannel(Channel):
 
         For stepwise objects, only the driver's thread may call this.
         """
-        position = self.node.replica.state.position
+        position = self.node.local_copy.state.position
         # Take the lock only for stepwise objects. A blocking caller may run this method in its own thread (the *direct
         # path*; see `caller.direct`), where it must hold no lock that other threads need.
         if self._is_stepwise:
