@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from zmqraft import KeyValue, Replicated, Table
 from zmqraft.replicated import ObjectLimits
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.messages import Commands, OpenSession, decode_result
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 

@@ -84,7 +84,7 @@ class Rows(Replicated):
 
 
 def _store(peer: PeerBase) -> Store:
-    return peer._node.local_copy.state.store
+    return peer._agent.local_copy.state.store
 
 
 def _state_size(peer: PeerBase) -> int:
@@ -96,7 +96,7 @@ def _keys_size(peer: PeerBase) -> int:
 
 
 def _log_size(peer: Any) -> int:
-    log = peer._node.member.peer.log
+    log = peer._agent.member.peer.log
     return int(log.size_between(log.first_index, log.last_index))
 
 

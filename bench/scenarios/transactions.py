@@ -12,9 +12,9 @@ from statistics import median
 
 from zmqraft import Replicated, Table, command
 from zmqraft.replicated import ObjectLimits
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.messages import decode_result
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store.objects import BoundCommand
 from zmqraft.replicated.store.records import Store
 

@@ -20,7 +20,7 @@ import pydantic_core
 
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, query
 from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError
-from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.store.catalog import Catalog
 
 
@@ -283,5 +283,5 @@ def objects(**changes: Replicated) -> dict[str, Replicated]:
 
 def catalog(**changes: Replicated) -> Catalog:
     # The real digest covers bytecode, which differs between versions of Python. It is only compared for equality.
-    with patch("zmqraft.replicated.node.hosting.code_digest", lambda cls: cls.__name__):
+    with patch("zmqraft.replicated.agent.hosting.code_digest", lambda cls: cls.__name__):
         return catalog_of(objects(**changes), TYPES)

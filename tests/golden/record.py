@@ -28,9 +28,9 @@ from zmqraft.protocol.peer_status import Rejection, planned
 from zmqraft.protocol.status import ENTRIES, SECONDS
 from zmqraft.protocol.url import NO_KEY, with_key
 from zmqraft.replicated import messages
+from zmqraft.replicated.agent import owner
+from zmqraft.replicated.agent.restore import RESTORED
 from zmqraft.replicated.caller.calls import hash_key
-from zmqraft.replicated.node import owner
-from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.store import keys as table_keys
 from zmqraft.replicated.store import schema, timers
 from zmqraft.replicated.store.codec import Codec, kinds, layout

@@ -138,7 +138,7 @@ def object_responses() -> Samples:
     with peer, peer.client() as client, zmq.Context() as context:
         client.apply(KeyValue.update, {"a": 1, "b": 2})
         revision = client.apply(KeyValue.delete, "b")
-        config = peer._node.config
+        config = peer._agent.config
         with context.socket(zmq.DEALER) as socket:
             socket.linger = 0
             socket.rcvtimeo = 60_000
@@ -169,7 +169,7 @@ def object_responses() -> Samples:
             yield "invalid request", [status, refusal[:1], msgpack.unpackb(refusal[1:])[0]]
             yield "ReadState", _shape(ask(messages.ReadState(0, None)))
             yield "ReadEntries", _shape(ask(messages.ReadEntries(1, 1)))
-            yield "Announce", ask(messages.Announce(peer.id, 0, manifests.encode(peer._node.catalog)))[:2]
+            yield "Announce", ask(messages.Announce(peer.id, 0, manifests.encode(peer._agent.catalog)))[:2]
 
 
 def _two_of_three_peers() -> VirtualCluster:

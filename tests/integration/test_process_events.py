@@ -89,7 +89,7 @@ def test_working_directory_changes(open_guest: Opener, name: str, tmp_path: Path
     os.chdir(other)
     guest.call()
     if guest.kind == "Peer":
-        guest.subject._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
+        guest.subject._agent.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
     guest.call()
     guest.close()
     assert [*other.iterdir()] == []

@@ -14,7 +14,7 @@ peer = Peer("a", {"a": sys.argv[1]}, [], data_dir=sys.argv[2], secret="")
 @contextlib.asynccontextmanager
 async def lifespan(app):
     async with peer.lifespan(app):
-        peer._node.peer.call_soon(lambda: 1 / 0)
+        peer._agent.peer.call_soon(lambda: 1 / 0)
         yield
 
 

@@ -20,7 +20,7 @@ else:
     peer = Peer.from_env(KeyValue()) if kind == "objects" else ZmqRaft.from_env()
     peer.on("error", lambda _: os.kill(os.getpid(), signal.SIGTERM))  # as in docs/deployment.md
     peer.start()
-raft = peer if isinstance(peer, ZmqRaft) else peer._node.peer
+raft = peer if isinstance(peer, ZmqRaft) else peer._agent.peer
 raft.call_soon(lambda: 1 / 0)
 while True:
     threading.Event().wait(0.1)

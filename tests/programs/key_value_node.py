@@ -46,7 +46,7 @@ def error_of(function, *arguments):
 
 
 def status():
-    return peer._node.peer.status(timeout=None)
+    return peer._agent.peer.status(timeout=None)
 
 
 for line in sys.stdin:

@@ -9,7 +9,7 @@ from zmqraft import Client, ClosedError, KeyValue, Peer
 
 def hold_locks():
     # This thread will not exist in the child.
-    with peer._node._lock:
+    with peer._agent._lock:
         is_held.set()
         threading.Event().wait()
 

@@ -17,9 +17,9 @@ from simulator.runner import Process
 from zmqraft import KeyValue
 from zmqraft.config.settings import ObjectLimits
 from zmqraft.protocol.part_size import PART_SIZE_MAX, granted_part_size, next_part_size
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig
+from zmqraft.replicated.agent.agent import Agent, AgentConfig
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.member import Member
 
 VALUE_SIZE, KEY_COUNT = 50_000, 60
 STATE_SIZE = VALUE_SIZE * KEY_COUNT
@@ -53,25 +53,25 @@ class LaggingCluster(SimulatedCluster):
         self._write()
         self.run(4.0)
 
-    def _add_node(self, host: SimulatedPeer, config: NodeConfig) -> Node:
+    def _add_agent(self, host: SimulatedPeer, config: AgentConfig) -> Agent:
         self.processes.append(process := Process(self, host, f"process {len(self.processes)}", Random(1)))
         process.incarnation = host.incarnation if config.open_peer else None
-        node = Node(config, catalog_of({"KeyValue": KeyValue()}, []), process)
-        self.callers[config.id] = SimulatedObjectPeer(process, node)
-        process.call_later(0.0, node.start)
-        return node
+        agent = Agent(config, catalog_of({"KeyValue": KeyValue()}, []), process)
+        self.callers[config.id] = SimulatedObjectPeer(process, agent)
+        process.call_later(0.0, agent.start)
+        return agent
 
     def _make_member(self, peer: SimulatedPeer) -> Member:
         urls, limits = dict(peer.settings.peer_urls), ObjectLimits(history_size=2 * VALUE_SIZE)
-        config = NodeConfig(peer.id, urls, SECRET, lambda *_: _RaftPeer(peer, lambda: None), limits=limits)
-        node = self._add_node(peer, config)
-        node.open_peer(lambda: False)
-        return node._opened[0]
+        config = AgentConfig(peer.id, urls, SECRET, lambda *_: _RaftPeer(peer, lambda: None), limits=limits)
+        agent = self._add_agent(peer, config)
+        agent.open_peer(lambda: False)
+        return agent._opened[0]
 
     def _write(self) -> None:
         number, caller = next(self._numbers), self.callers[self.source.id]
         values = {str(number % KEY_COUNT): Random(number).randbytes(VALUE_SIZE)}
-        caller.process.spawn(caller._apply(caller._node.catalog.instances["KeyValue"].update, (values,), {}))
+        caller.process.spawn(caller._apply(caller._agent.catalog.instances["KeyValue"].update, (values,), {}))
         self.call_at(self.now + (0.01 if number < KEY_COUNT else VALUE_SIZE / WRITE_RATE), self._write)
 
     @property
@@ -82,16 +82,16 @@ class LaggingCluster(SimulatedCluster):
         """Limit the bytes per second from the leader to the reader."""
         self.network.bandwidth[self.source.id] = rate
 
-    def start_reader(self, kind: str) -> Node:
+    def start_reader(self, kind: str) -> Agent:
         if kind == "observer":
-            return self._add_node(self.source, NodeConfig(kind, dict(self.source.settings.peer_urls), SECRET))
+            return self._add_agent(self.source, AgentConfig(kind, dict(self.source.settings.peer_urls), SECRET))
         if kind == "learner":
             self.wipe(self.behind.id)
         self.start(self.behind.id)
-        return self.callers[self.behind.id]._node
+        return self.callers[self.behind.id]._agent
 
-    def await_catch_up(self, node: Node) -> None:
-        self.run_until(lambda: node.local_copy.state.position.log_index >= self.source.log.last_index - 1, 60.0)
+    def await_catch_up(self, agent: Agent) -> None:
+        self.run_until(lambda: agent.local_copy.state.position.log_index >= self.source.log.last_index - 1, 60.0)
 
 
 @pytest.fixture
@@ -121,15 +121,15 @@ def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: LaggingCluster,
 @pytest.mark.parametrize("kind", KINDS)
 def test_slow_reader_is_reported_until_it_catches_up(cluster: LaggingCluster, kind: str) -> None:
     cluster.set_link(WRITE_RATE / 2)
-    node = cluster.start_reader(kind)
+    agent = cluster.start_reader(kind)
     cluster.run(12.0)
     index = cluster.source.log.snapshot.index
     cluster.run_until(lambda: cluster.source.log.snapshot.index > index, 30.0, "the end of the wait")
-    assert node.local_copy.state.store.size < STATE_SIZE
+    assert agent.local_copy.state.store.size < STATE_SIZE
     name = {"follower": cluster.behind.id, "learner": "a joining peer", "observer": "an observer"}[kind]
     assert cluster.status["laggingReaders"] == {name: "slow"}
     cluster.set_link(100 * WRITE_RATE)
-    cluster.await_catch_up(node)
+    cluster.await_catch_up(agent)
     cluster.run(12.0)
     assert cluster.status["laggingReaders"] == {}
 

@@ -159,7 +159,7 @@ def outlive_recovery(kind: str) -> None:
 
 
 def test_first_call_finds_cluster_after_only_seed_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The application's session has never connected, so it depends on the members that the node has found."""
+    """The application's session has never connected, so it depends on the members that the agent has found."""
     scenario = Scenario("client")
     with monkeypatch.context() as patch:
         patch.setattr(scenario.cluster, "ids", [scenario.follower.id])
@@ -246,13 +246,13 @@ class ReplicaLag:
 
     def __init__(self, app: Application) -> None:
         self.seconds = 0.0
-        self._app, self._position = app, app.node.local_copy.state.position
+        self._app, self._position = app, app.agent.local_copy.state.position
         self._session = app.caller._channel.session
         self._session.applied = lambda: self._position
         self._sample()
 
     def _sample(self) -> None:
-        self._app.process.call_later(self.seconds, partial(self._show, self._app.node.local_copy.state.position))
+        self._app.process.call_later(self.seconds, partial(self._show, self._app.agent.local_copy.state.position))
         self._app.process.call_later(0.01, self._sample)
 
     def _show(self, position: Position) -> None:

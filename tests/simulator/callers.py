@@ -21,12 +21,12 @@ from zmqraft.errors import (
     ReplicaFailedError,
     RequestTimeoutError,
 )
+from zmqraft.replicated.agent.agent import Agent
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import LockingBase
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Codec
@@ -98,10 +98,10 @@ class _Caller(LockingBase):
 class SimulatedObjectPeer(PeerBase, _Caller):
     """Like the blocking `Peer` and `Observer`."""
 
-    def __init__(self, process: Process, node: Node) -> None:
+    def __init__(self, process: Process, agent: Agent) -> None:
         self.process = process
-        self._attach(node, False, None)
-        node.claim_start()
+        self._attach(agent, False, None)
+        agent.claim_start()
         self._channel.open(cast(Any, process.start_driver(self._channel.session)))
         self._add_direct_path(is_blocking=not self._is_stepwise)
 
@@ -136,7 +136,7 @@ class Application:
     #: The peer or client, and the instance or the class whose commands it calls.
     caller: Any
     bank: Any
-    node: Node | None
+    agent: Agent | None
     #: The number of events that local reads must include, or None while they may show a discarded history.
     seen: int | None = 0
     #: The number of operations in flight.

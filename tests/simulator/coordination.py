@@ -148,7 +148,7 @@ class Coordination:
         """Check that the changes add up to each committed state in turn."""
         history, name, random = self._history, app.process.name, app.process.random
         # On a blocking peer, naming the table would wait in real time.
-        while app.node is not None and not app.caller._is_stepwise and not app.node.started.done():
+        while app.agent is not None and not app.caller._is_stepwise and not app.agent.started.done():
             await app.process.sleep(0.05)
         was_recovered, length_min = history.is_recovered, history.length
         watch = _watch_recent(app, 0)
@@ -172,7 +172,7 @@ class Coordination:
                 raise Violation("watch", f"at revision {change.revision}, {name} has {contents}, not {expected}")
             if (is_current and length < length_min) or previous not in (None, length - 1):
                 raise Violation("watch", f"{name} sees event {length} after {previous or length_min}")
-            if app.node is not None and is_current and len(app.bank.journal) < length:
+            if app.agent is not None and is_current and len(app.bank.journal) < length:
                 raise Violation("watch", f"{name} sees event {length} before its objects do")
             if is_current:
                 history.check_version(name, length, CODE[app.code].version)
@@ -183,5 +183,5 @@ class Coordination:
 
 
 def _watch_recent(app: Application, revision: int) -> Any:
-    table = (app.bank, "recent") if app.node is None else (app.bank.recent,)
+    table = (app.bank, "recent") if app.agent is None else (app.bank.recent,)
     return app.caller.watch(*table, revision=revision)

@@ -25,9 +25,9 @@ from zmqraft import KeyValue, LogEntry, constants
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.config.settings import CompactSettings, DataSettings, ObjectLimits
 from zmqraft.errors import DiskFullError, RequestTimeoutError
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig
+from zmqraft.replicated.agent.agent import Agent, AgentConfig
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.member import Member
 from zmqraft.server.engine.disk_space import disk_size_needed
 from zmqraft.server.runtime.parts import NoStateMachine
 from zmqraft.storage.fs.failure import is_disk_full
@@ -302,14 +302,14 @@ class Objects(Service):
         self._processes.append(process)
         limits = ObjectLimits(history_size=self.setup.kept_mib * MIB)
         urls = dict(peer.settings.peer_urls)
-        config = NodeConfig(peer.id, urls, SECRET, lambda *_: _RaftPeer(peer, lambda: None), limits=limits)
+        config = AgentConfig(peer.id, urls, SECRET, lambda *_: _RaftPeer(peer, lambda: None), limits=limits)
         store = KeyValue()
-        node = Node(config, catalog_of({"KeyValue": store}, []), process)
-        self._applications[peer.id] = Application(process, 1, SimulatedObjectPeer(process, node), store, node)
-        process.call_later(0.0, node.start)
-        node.open_peer(lambda: False)
-        assert node._opened is not None
-        return node._opened[0]
+        agent = Agent(config, catalog_of({"KeyValue": store}, []), process)
+        self._applications[peer.id] = Application(process, 1, SimulatedObjectPeer(process, agent), store, agent)
+        process.call_later(0.0, agent.start)
+        agent.open_peer(lambda: False)
+        assert agent._opened is not None
+        return agent._opened[0]
 
     def _count_in_flight(self, leader: SimulatedPeer) -> int:
         return self._applications[leader.id].pending

@@ -15,7 +15,7 @@ from simulator.calls import CallingClient
 from simulator.cluster import SimulatedCluster
 from simulator.environment import Violation
 from simulator.peer import SimulatedPeer
-from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.agent.member import Member
 from zmqraft.server.runtime.adapter import MachineAdapter
 
 #: How long all peers must be idle, in virtual seconds.

@@ -85,6 +85,6 @@ class Workers:
 
 
 def queue_of(app: Application) -> tuple[Any, Any]:
-    if app.node is None:
+    if app.agent is None:
         return app.caller.options(timeout=0.5, object="JobQueue"), JobQueue
-    return app.caller.options(timeout=0.5), app.node.catalog.instances["JobQueue"]
+    return app.caller.options(timeout=0.5), app.agent.catalog.instances["JobQueue"]

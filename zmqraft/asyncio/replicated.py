@@ -1,8 +1,8 @@
 """`Peer` and `Observer` for asyncio.
 
 Each has a *channel* (`Channel`), through which it sends calls to the leader. The channel runs in the application's
-event loop. The commands themselves run in a thread on the leader. A peer or observer also has a *node*, which keeps its
-replica of the objects up to date in other threads.
+event loop. The commands themselves run in a thread on the leader. A peer or observer also has an *agent*, which keeps
+its replica of the objects up to date in other threads.
 """
 
 from __future__ import annotations
@@ -65,10 +65,10 @@ class Peer(PeerBase, Locking):
         seconds = check_timeout(as_seconds(timeout))
         self._channel.check_process()
         # This raises on a second start(). It is outside the ``try``, so that the error does not close the running peer.
-        self._node.claim_start()
+        self._agent.claim_start()
         try:
             self._channel.open(CallDriver(self._channel.session, self._options))
-            await uninterrupted(self._node.start)
+            await uninterrupted(self._agent.start)
             if self._wait or timeout is not None:
                 await self._wait_ready(seconds)
             self._channel.advance()  # Let the objects show the latest state.
@@ -82,7 +82,7 @@ class Peer(PeerBase, Locking):
         A signal must end the wait, because uvicorn acts on signals only after the application has started. Ctrl-C would
         have no effect while the peer waits for its cluster.
         """
-        ready = asyncio.wrap_future(self._node.started)
+        ready = asyncio.wrap_future(self._agent.started)
         try:
             with cancel_on_signal(ready):
                 await asyncio.wait([ready], timeout=None if seconds == math.inf else seconds)
@@ -120,7 +120,7 @@ class Peer(PeerBase, Locking):
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
         if self._channel.process_id == os.getpid():  # A forked child must leave its parent's peer alone.
             try:
-                await uninterrupted(self._node.close)
+                await uninterrupted(self._agent.close)
             finally:
                 await close_channel(self._channel)
 

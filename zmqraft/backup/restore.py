@@ -8,9 +8,9 @@ import secrets
 from zmqraft.backup.file import Backup
 from zmqraft.backup.replay import replay, state_before
 from zmqraft.errors import ConfigurationError, ZmqRaftError
+from zmqraft.replicated.agent.restore import RESTORED
 from zmqraft.replicated.leader.sessions import SESSIONS
 from zmqraft.replicated.manifests import MEMBERS
-from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC
 from zmqraft.server.offline.restore import RestoredData
 

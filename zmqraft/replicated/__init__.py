@@ -5,7 +5,7 @@ Applications import the names below from `zmqraft`. The subpackages are:
 - ``store``: the state of the objects, and the transactions that change it.
 - ``caller``: sends commands and queries to the leader, and retries them.
 - ``leader``: runs commands, queries, timers and watches on the leader.
-- ``node``: connects a process's copy of the state to a cluster.
+- ``agent``: connects a process's copy of the state to a cluster.
 - ``recipes``: ready-made objects, such as `KeyValue`.
 """
 

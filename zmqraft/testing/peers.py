@@ -25,14 +25,14 @@ from zmqraft.client.io.waiting import run
 from zmqraft.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.errors import CommandError
 from zmqraft.replicated import compatibility
+from zmqraft.replicated.agent.agent import Agent, AgentConfig
+from zmqraft.replicated.agent.hosting import RealAgentPlatform, catalog_of
+from zmqraft.replicated.agent.member import Member
 from zmqraft.replicated.caller.call_queue import COMMAND
 from zmqraft.replicated.caller.calls import TIMEOUT, value_types
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.leader.executor import Executor
 from zmqraft.replicated.leader.inline import InlineLeader
-from zmqraft.replicated.node.hosting import RealNodePlatform, catalog_of
-from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.peer import Observer, Peer, PeerBase, peer_for
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
@@ -59,7 +59,7 @@ _TIMER_EVENTS: Final = {
 }
 
 
-class _FrozenPlatform(RealNodePlatform):
+class _FrozenPlatform(RealAgentPlatform):
     """A platform whose wall clock stands still. Timeouts and leases use the monotonic clock, which remains real."""
 
     is_time_frozen = True
@@ -115,9 +115,9 @@ class _MemoryPeerBase(PeerBase):
         self._platform = _FrozenPlatform(ClientOptions(secret=secret))
         self._reported_timers: set[int] = set()
         limits = replace(limits or ObjectLimits(), history_ttl=_HISTORY_TTL)
-        config = NodeConfig(_PEER_ID, dict(settings.peer_urls), secret, open_peer, limits=limits)
-        node = Node(config, self._catalog_of(objects), self._platform)
-        self._attach(node, wait=True, timeout=timeout)
+        config = AgentConfig(_PEER_ID, dict(settings.peer_urls), secret, open_peer, limits=limits)
+        agent = Agent(config, self._catalog_of(objects), self._platform)
+        self._attach(agent, wait=True, timeout=timeout)
 
     @classmethod
     def _from_settings(cls, *_: Any, **__: Any) -> NoReturn:
@@ -134,22 +134,22 @@ class _MemoryPeerBase(PeerBase):
         return catalog_of(by_name, self._types if types is None else types)
 
     def _client_arguments(self, types: Iterable[type] | None) -> dict[str, Any]:
-        config = self._node.config
+        config = self._agent.config
         timeout = None if self._timeout == math.inf else self._timeout
         types = self._types if types is None else types
         return {"peers": config.peers, "secret": config.secret, "types": types, "timeout": timeout}
 
     def _new_observer(self, cls: type[_O], objects: Objects, types: Iterable[type] | None) -> _O:
-        config = NodeConfig("observer", self._node.config.peers, self._node.config.secret)
-        node = Node(config, self._catalog_of(objects, types), self._platform)
-        return peer_for(cls, node, wait=True, timeout=self._timeout)
+        config = AgentConfig("observer", self._agent.config.peers, self._agent.config.secret)
+        agent = Agent(config, self._catalog_of(objects, types), self._platform)
+        return peer_for(cls, agent, wait=True, timeout=self._timeout)
 
     async def _settle(self) -> Executor:
         """Wait until the executor has done all work that is due at the current time, and return the executor."""
         while True:
             await self._run_round()
-            assert self._node.member is not None
-            executor = self._node.member.executor
+            assert self._agent.member is not None
+            executor = self._agent.member.executor
             if executor is not None and executor.idle_until_us > self._platform.wall_us:
                 return executor
 
@@ -185,7 +185,7 @@ class _MemoryPeerBase(PeerBase):
 
     def _check_timers(self) -> None:
         """Raise CommandError if a timer has a problem that was not reported yet."""
-        spaces = self._node.local_copy.state.store.spaces
+        spaces = self._agent.local_copy.state.store.spaces
         errors = {}
         for state, space_name in timers.PROBLEMS.items():
             for timer_id, timer in timers.list_timers(spaces, space_name):
@@ -198,8 +198,8 @@ class _MemoryPeerBase(PeerBase):
 
     def _replace_code(self, catalog: Catalog) -> None:
         """Switch to the classes in ``catalog``, and start a new term. To the peer's callers, this is a failover."""
-        member = self._node.member
-        peer = self._node.peer
+        member = self._agent.member
+        peer = self._agent.peer
         assert member is not None
         assert isinstance(peer, ZmqRaft)
 
@@ -212,15 +212,15 @@ class _MemoryPeerBase(PeerBase):
     async def _deploy(self, objects: Objects, types: Iterable[type] | None, stacklevel: int) -> None:
         old_executor = await self._settle()
         classes = self._types if types is None else value_types(types)
-        node = self._node
+        agent = self._agent
         catalog = self._catalog_of(objects, classes)
-        store = self._node.local_copy.state.store
+        store = self._agent.local_copy.state.store
         compatibility.check(catalog, store, expects_all_objects=False).verify()
         # Try all migrations on a copy of the data first. If one fails, the peer still has its old code and data.
-        trial = InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)
+        trial = InlineLeader(_PEER_ID, catalog, agent.config.limits, store, self._platform.wall_us)
         trial.run()
         _check_migrations(trial.executor)
-        node.catalog = catalog
+        agent.catalog = catalog
         self._types = classes
         self._replace_code(catalog)
         self._channel.adopt_objects()
@@ -231,7 +231,7 @@ class _MemoryPeerBase(PeerBase):
             executor = await self._settle()
         await self._run_round()
         _check_migrations(executor)
-        orphans = compatibility.check(catalog, node.local_copy.state.store, expects_all_objects=True).orphans
+        orphans = compatibility.check(catalog, agent.local_copy.state.store, expects_all_objects=True).orphans
         if orphans:
             warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=stacklevel)
 

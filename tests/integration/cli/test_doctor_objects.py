@@ -17,8 +17,8 @@ from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
 from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
+from zmqraft.replicated.agent import agent
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.node import node
 from zmqraft.replicated.store import timers
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
@@ -121,7 +121,7 @@ def findings(cluster: Cluster) -> list[Finding]:
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
-    monkeypatch.setattr(node, "_ORPHANS_INTERVAL", 0.05)
+    monkeypatch.setattr(agent, "_ORPHANS_INTERVAL", 0.05)
     with Hosts(tmp_path, "a") as started:
         yield started
 
@@ -301,7 +301,7 @@ def test_rolling_deploys(hosts: Hosts) -> None:
 
 def test_failed_replica(hosts: Hosts) -> None:
     peer = hosts.deploy("a", Office())
-    peer._node.local_copy.fail("the checksum differs")
+    peer._agent.local_copy.fail("the checksum differs")
     (finding,) = hosts.expect("failed replica")
     assert finding.blocks_writes
     cluster = dataclasses.replace(hosts.probe(), members=hosts.urls | {"b": "", "c": ""})

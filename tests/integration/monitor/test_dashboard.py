@@ -180,7 +180,7 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
         page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
         page.wait_for("Office.emails", "1 ready (the oldest for")
         take_screenshots(page, "jobs")
-        peer._node.local_copy.fail(_PRIVATE)
+        peer._agent.local_copy.fail(_PRIVATE)
         page.wait_for("The replica of a has failed", "Unavailable")
 
         texts = {path: served_text(f"{url}/{path}") for path in ("monitor", "metrics", "livez", "readyz")}

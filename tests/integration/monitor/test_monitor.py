@@ -29,7 +29,7 @@ from zmqraft import Replicated, command
 from zmqraft._logging import LOG_QUEUE
 from zmqraft.config.settings import WebMonitorSettings
 from zmqraft.monitor import PeerCollector
-from zmqraft.replicated.node import hosting
+from zmqraft.replicated.agent import hosting
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor import source as source_module

@@ -106,14 +106,14 @@ def test_file_sets_timeouts_and_limits(tmp_path: Path) -> None:
     limits = {"commandTimeout": 1500, "historySize": 4096, "sessionCount": 7}
     config = write_config(tmp_path, [["a", free_url()]], electionTimeoutMax=450, objectLimits=limits)
     with Peer.from_config(config, [], id="a") as peer:
-        assert peer._node.config.limits == ObjectLimits(command_timeout=1.5, history_size=4096, session_count=7)
-        assert peer._node.peer.settings.election_timeout_max == 0.45
+        assert peer._agent.config.limits == ObjectLimits(command_timeout=1.5, history_size=4096, session_count=7)
+        assert peer._agent.peer.settings.election_timeout_max == 0.45
 
 
 def test_standby_worker_of_spare_knows_its_own_member(tmp_path: Path) -> None:
     """All the initial members may be gone by the time that the worker starts."""
     config = write_config(tmp_path, [["a", free_url()]], spares=[["b", url := free_url()]])
-    assert Peer.from_config(config, [], id="b")._node.config.peers["b"] == url
+    assert Peer.from_config(config, [], id="b")._agent.config.peers["b"] == url
 
 
 @pytest.mark.parametrize(("module", "extra"), [("yaml", "cli"), ("uvicorn", "monitor")])
@@ -168,4 +168,4 @@ def test_busy_monitor_port_fails_start_and_releases_data(tmp_path: Path) -> None
         with pytest.raises(ConfigurationError, match="the web monitor cannot use"):
             Peer("a", peers, [], data_dir=tmp_path, secret="s", www=www).start()
     with Peer("a", peers, [], data_dir=tmp_path, secret="s", wait=False) as peer:
-        assert peer._node.member is not None
+        assert peer._agent.member is not None

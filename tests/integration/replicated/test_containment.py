@@ -150,7 +150,7 @@ def test_reader_cannot_freeze_peers(tmp_path: Path) -> None:
 def test_reader_cannot_force_snapshots(single: EmbeddedCluster) -> None:
     """Requests for the state neither take snapshots, nor make the leader keep a state for each."""
     peer, shop = single.start()
-    member = peer._node.member
+    member = peer._agent.member
     member.snapshot = None
     with RawClient(single.urls["a"]) as reader:
         for _ in range(20):

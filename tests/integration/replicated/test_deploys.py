@@ -182,7 +182,7 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) 
 def test_call_outlasts_failed_handover(
     cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch, is_query: bool
 ) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.node.REPORT_INTERVAL", 1)
+    monkeypatch.setattr("zmqraft.replicated.agent.agent.REPORT_INTERVAL", 1)
     monkeypatch.setattr("zmqraft.replicated.leader.clock._REPORT_TTL", WAIT_TIMEOUT_S)
     deploy(cluster, Old)
     deploy(cluster, Extended, "c")

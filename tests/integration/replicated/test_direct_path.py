@@ -22,8 +22,8 @@ from zmqraft import Client, Peer, _process
 from zmqraft import asyncio as aio
 from zmqraft.client.io import io_thread
 from zmqraft.errors import ClosedError, RequestTimeoutError
+from zmqraft.replicated.agent import channel
 from zmqraft.replicated.caller import direct
-from zmqraft.replicated.node import channel
 from zmqraft.server.engine import _queues
 
 #: Seconds that never pass, so that a call leaves the path only for the reason under test.

@@ -29,7 +29,7 @@ from zmqraft import (
     query,
     timer_arguments,
 )
-from zmqraft.replicated.node import owner
+from zmqraft.replicated.agent import owner
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
 

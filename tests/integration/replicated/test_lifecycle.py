@@ -210,7 +210,7 @@ def test_close_fails_pending_calls(subject: Subject) -> None:
 def test_close_while_start_waits_for_quorum(subject: Subject) -> None:
     peer = subject.create(has_quorum=False)
     starting = subject.submit(peer.start)
-    wait_for(lambda: peer._node._driver is not None, "the start")
+    wait_for(lambda: peer._agent._driver is not None, "the start")
     subject.run(peer.close)
     assert isinstance(starting.exception(WAIT_TIMEOUT_S), ClosedError)
 
@@ -321,7 +321,7 @@ def test_close_interrupts_running_command(subject: Subject) -> None:
 @pytest.mark.quick("Peer")
 def test_close_releases_waiting_snapshot(subject: Subject) -> None:
     (peer := subject.create()).start()
-    peer._node.peer.compact(timeout=WAIT_TIMEOUT_S)
+    peer._agent.peer.compact(timeout=WAIT_TIMEOUT_S)
     assert (subject.directory / "a" / "snap.next").exists()
 
 
@@ -368,7 +368,7 @@ def test_failure_event(subject: Subject, fails: bool) -> None:
     peer.on("error", errors.append)
     subject.run(peer.start)
     if fails:
-        peer._node.peer.call_soon(lambda: 1 / 0)
+        peer._agent.peer.call_soon(lambda: 1 / 0)
         wait_for(lambda: errors, "the event")
     subject.run(peer.close)
     assert [str(error) for error in errors] == ["the peer has failed: division by zero"] * fails
@@ -380,7 +380,7 @@ def test_failure_fails_pending_calls(subject: Subject) -> None:
     peer = subject.create(has_quorum=False, wait=False)
     subject.run(peer.start)
     pending = [subject.submit(call) for call in (subject.write, subject.read, subject.wait)]
-    raft = peer._threaded() if subject.is_raft else peer._node.peer
+    raft = peer._threaded() if subject.is_raft else peer._agent.peer
     raft.call_soon(lambda: 1 / 0)
     for call in pending:
         assert "the peer has failed: division by zero" in str(call.exception(WAIT_TIMEOUT_S))

@@ -19,7 +19,7 @@ from zmqraft import Client, KeyValue, Observer, Peer, Replicated
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import ConfigurationError, SchemaError
 from zmqraft.protocol.url import host_and_port
-from zmqraft.replicated.node.hosting import RealNodePlatform
+from zmqraft.replicated.agent.hosting import RealAgentPlatform
 from zmqraft.storage import lock_directory
 
 
@@ -61,7 +61,7 @@ def test_refused_rename_shows_how_to_convert_and_how_to_start_over(tmp_path: Pat
 
 def test_concurrent_first_starts_agree(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
-        configs = pool.map(lambda _: Peer.local(KeyValue(), tmp_path / "data")._node.config, range(8))
+        configs = pool.map(lambda _: Peer.local(KeyValue(), tmp_path / "data")._agent.config, range(8))
         assert len({(config.secret, *config.peers.values()) for config in configs}) == 1
 
 
@@ -70,8 +70,8 @@ def used(tmp_path: Path) -> Path:
     """A directory with one key, and a snapshot that has the peer's address."""
     with Peer.local(kv := KeyValue(), tmp_path / "data") as peer:
         peer.apply(kv.put, "key", "old")
-        assert peer._node.peer is not None
-        peer._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
+        assert peer._agent.peer is not None
+        peer._agent.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
     return tmp_path / "data"
 
 
@@ -149,6 +149,6 @@ def test_misuse_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_keys_have_expired_after_a_long_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Peer.local(kv := KeyValue(), tmp_path) as peer:
         peer.apply(kv.put, "count", 5, ttl=600)
-    monkeypatch.setattr(RealNodePlatform, "wall_seconds", staticmethod(lambda: time.time() + 31 * 86400))
+    monkeypatch.setattr(RealAgentPlatform, "wall_seconds", staticmethod(lambda: time.time() + 31 * 86400))
     with Peer.local(kv := KeyValue(), tmp_path) as peer:
         assert peer.apply(kv.incr, "count") == 1

@@ -14,8 +14,8 @@ from support.clusters.local_cluster import wait_for
 from support.command import free_url
 from support.process import PYTHON, Process
 from zmqraft import ConfigurationError, Peer
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.owner import Candidate, code_digest
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.owner import Candidate, code_digest
 
 APP = """
 import dataclasses, functools, os
@@ -102,7 +102,7 @@ def test_worker_reports_other_code(
             assert f"process {pid} runs this peer with other code for Counter" in caplog.text
             assert f"({os.getpid()})" in caplog.text
             assert f"{pid} is the older one" in caplog.text
-            monkeypatch.setattr("zmqraft.replicated.node.owner._WARNING_INTERVAL", 0)
+            monkeypatch.setattr("zmqraft.replicated.agent.owner._WARNING_INTERVAL", 0)
             wait_for(lambda: caplog.text.count("other code") > 1, "another warning")
             old.send("")
             assert old.finish() == 0

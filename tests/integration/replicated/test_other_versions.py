@@ -34,11 +34,11 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.replicated import messages
+from zmqraft.replicated.agent import member
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.jobs import JobRecord
 from zmqraft.replicated.caller import session as requests
 from zmqraft.replicated.messages import Announce, OpenSession, ReadEntries, Response, Status
-from zmqraft.replicated.node import member
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.jobs import JobRecord
 from zmqraft.replicated.recipes.job_queue import Job
 from zmqraft.replicated.recipes.key_value import Item, Page
 from zmqraft.replicated.store import entries, formats
@@ -104,10 +104,10 @@ def test_newer_entry_is_refused_by_observer_cli_and_restart(
     write_newer_entries(monkeypatch)
     assert peer.apply(shop.add) == 1
 
-    wait_for(lambda: observer._node.error, "the observer to stop")
+    wait_for(lambda: observer._agent.error, "the observer to stop")
     with pytest.raises(PeerFailedError, match=REFUSAL):
         observer.refresh()
-    assert observer._node.local_copy.failure_count == 0
+    assert observer._agent.local_copy.failure_count == 0
 
     assert_refused(command_line(single, "history"))
     assert_refused(command_line(single, "backup", single.directory / "backup"))
@@ -121,11 +121,11 @@ def test_newer_entry_stops_a_follower(cluster: EmbeddedCluster, monkeypatch: pyt
     write_newer_entries(monkeypatch)
     with contextlib.suppress(RequestError, PeerFailedError):
         peer.options(timeout=WAIT_TIMEOUT_S / 2).apply(shop.add)
-    nodes = [each._node for each in cluster.peers.values()]
-    wait_for(lambda: any(node.error for node in nodes), "a follower to stop")
+    agents = [each._agent for each in cluster.peers.values()]
+    wait_for(lambda: any(agent.error for agent in agents), "a follower to stop")
     with pytest.raises(PeerFailedError, match=REFUSAL):
-        raise next(node.error for node in nodes if node.error)
-    assert [node.local_copy.failure_count for node in nodes] == [0, 0, 0]
+        raise next(agent.error for agent in agents if agent.error)
+    assert [agent.local_copy.failure_count for agent in agents] == [0, 0, 0]
 
 
 def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,7 @@ def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypat
     peer.apply(shop.add)
     with monkeypatch.context() as patch:
         patch.setattr(member, "SNAPSHOT_MAGIC", newer(member.SNAPSHOT_MAGIC))
-        peer._node.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
+        peer._agent.peer.compact(force=True, timeout=WAIT_TIMEOUT_S)
     assert_refused(command_line(single, "history"))
     assert_start_is_refused(single)
 
@@ -264,7 +264,7 @@ def variants(value: Any) -> Iterator[Any]:
 def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
     peer, (queue, _) = single.start(lambda: [JobQueue(), Shop()])
     peer.apply(queue.put, "job")
-    wait_for(lambda: peer._node.member.status()["objects"]["memberFormats"], "the announcement")
+    wait_for(lambda: peer._agent.member.status()["objects"]["memberFormats"], "the announcement")
     cluster = probe_cluster([single.urls["a"]], {}, lambda url: query_peer(url, WAIT_TIMEOUT_S, secret=SECRET))
     (real,) = cluster.peers
     assert real.status["objects"]["memberFormats"] == {"a": [formats.FORMAT] * 2}

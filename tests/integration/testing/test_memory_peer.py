@@ -190,7 +190,7 @@ def test_former_leader_is_freed_without_garbage_collection() -> None:
             for value in (1, 2):
                 peer.apply(store.put, "key", value)
                 next(watch)
-            leader = peer._node.member._leader
+            leader = peer._agent.member._leader
             parts = [
                 weakref.ref(each) for each in (leader, leader.reads, leader.writes.executor, leader.reads._watches)
             ]

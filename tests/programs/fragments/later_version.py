@@ -7,8 +7,8 @@ current format.
 import msgpack
 
 from zmqraft.replicated import messages
+from zmqraft.replicated.agent import member
 from zmqraft.replicated.caller import session as requests
-from zmqraft.replicated.node import member
 from zmqraft.replicated.store import formats
 
 formats.SUPPORTED = range(formats.FORMAT, formats.FORMAT + 2)

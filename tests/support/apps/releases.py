@@ -25,7 +25,7 @@ import attrs
 import pydantic
 
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, query, timer_arguments, unknown_fields
-from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.agent.hosting import catalog_of
 
 #: By kind of class: its bases, and its decorator.
 KINDS: dict[str, tuple[tuple[Any, ...], Any]] = {

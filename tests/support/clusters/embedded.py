@@ -28,7 +28,7 @@ from zmqraft import (
 )
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.url import with_key
-from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.server import ZmqRaft
 from zmqraft.server.runtime.parts import peer_settings
 from zmqraft.testing.elections import start_elections
@@ -139,7 +139,7 @@ class EmbeddedCluster(contextlib.ExitStack):
         return peer
 
     def _steady_rafts(self) -> list[Any]:
-        return [raft for peer in self._steady_peers if (raft := peer._node.peer) is not None]
+        return [raft for peer in self._steady_peers if (raft := peer._agent.peer) is not None]
 
     def start(self, create: Callable[[], Any] = Shop, ids: str = "", *, wait: bool = True, **options: Any) -> Any:
         """Start or restart peers, by default all. Return the first one and its objects."""
@@ -162,7 +162,7 @@ class EmbeddedCluster(contextlib.ExitStack):
         return self.enter_context(Client(self.urls, **self.options(key)))
 
     def raft(self, peer_id: str) -> ZmqRaft:
-        raft = self.peers[peer_id]._node.peer
+        raft = self.peers[peer_id]._agent.peer
         assert isinstance(raft, ZmqRaft)
         return raft
 
@@ -187,7 +187,7 @@ class EmbeddedCluster(contextlib.ExitStack):
         """Add the attribute ``stray`` to the `Shop` in one peer's memory. `elect` another one first."""
 
         def flip() -> None:
-            local_copy = self.peers[peer_id]._node.local_copy
+            local_copy = self.peers[peer_id]._agent.local_copy
             with local_copy._lock:  # The applier's thread may still be busy.
                 store = local_copy.state.store
                 spaces = store.spaces | {"Shop": store.space("Shop").write(b"stray", b"\x63")}

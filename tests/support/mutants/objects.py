@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from support.mutants.patches import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
+from zmqraft.replicated.agent.agent import Agent
+from zmqraft.replicated.agent.member import Member
 from zmqraft.replicated.caller.direct import BlockingPath, DirectPath
 from zmqraft.replicated.caller.keeper import LeaseKeeper
 from zmqraft.replicated.caller.session import CallSession
@@ -16,8 +18,6 @@ from zmqraft.replicated.leader.reads import Reads, ReadWorker
 from zmqraft.replicated.leader.watches import Watches
 from zmqraft.replicated.leader.writes import Writes
 from zmqraft.replicated.messages import Status
-from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.store import entries, schema
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
@@ -109,7 +109,7 @@ OBJECTS = (
     Mutant(
         "objects: a process reads its replica before it has caught up",
         "",
-        changed(Node, "_catch_up", "position is None or not local_copy.state.position.covers(position)", "False"),
+        changed(Agent, "_catch_up", "position is None or not local_copy.state.position.covers(position)", "False"),
     ),
     # At most once, with the result.
     Mutant(

@@ -7,11 +7,11 @@ from typing import Any
 
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, manifests
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.calls import Callee, hash_key
 from zmqraft.replicated.leader.executor import Proposal
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.messages import Announce, Invocation, decode_result
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Objects
 from zmqraft.replicated.store.objects import BoundCommand

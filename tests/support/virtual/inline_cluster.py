@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from support.virtual.executors import NO_DATA, START_US, reloaded
 from zmqraft import Client, CommandError, ObjectLimits, Peer, RequestTimeoutError
 from zmqraft.replicated import compatibility
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.call_queue import QUERY, Call
 from zmqraft.replicated.caller.calls import CallerBase, Channel
 from zmqraft.replicated.caller.session import Routine
@@ -23,7 +24,6 @@ from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.leader.round import state_size
 from zmqraft.replicated.leader.services import reject
 from zmqraft.replicated.messages import POSTPONED
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.records import Store

@@ -27,11 +27,11 @@ import pytest
 from support.virtual.executors import NO_DATA, START_US
 from zmqraft.errors import CommandError, ResultDecodeError
 from zmqraft.replicated import ObjectLimits, compatibility
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.calls import Callee, hash_key
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.messages import POSTPONED, decode_result
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import QueryView, View
 

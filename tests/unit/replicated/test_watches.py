@@ -23,12 +23,12 @@ from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import messages
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.leader import watches
 from zmqraft.replicated.local_copy import State
 from zmqraft.replicated.messages import WATCH_WAIT, Position, ReadTable, Status
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet

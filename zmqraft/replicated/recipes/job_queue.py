@@ -41,12 +41,12 @@ from zmqraft.errors import (
     SchemaError,
     ZmqRaftError,
 )
+from zmqraft.replicated.agent.jobs import JobRecord
 from zmqraft.replicated.caller.call_queue import LOCAL_COPY_LAG
 from zmqraft.replicated.caller.calls import CallerBase, callee_of, channel_of, check_wait
 from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, process_label
-from zmqraft.replicated.node.jobs import JobRecord
 from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error
 from zmqraft.replicated.store.locks import check_ttl
 from zmqraft.replicated.store.objects import (

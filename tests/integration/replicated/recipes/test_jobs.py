@@ -41,14 +41,14 @@ class Inbox(Replicated):
 
 def waiting(peer: Peer) -> int:
     """Return how many callers are in the longest line for a queue."""
-    leader = peer._node.member._leader
+    leader = peer._agent.member._leader
     # Do not count `_polls`. For a moment, it also has the poll with which a caller stops waiting.
     lines = {} if leader is None else leader.reads._waiters._lines.copy()
     return max(map(len, lines.values()), default=0)
 
 
 def empty_executions(peer: Peer, name: str) -> int:
-    return peer._node.member._invoker.status()["commands"].get(name, {"failed": 0})["failed"]
+    return peer._agent.member._invoker.status()["commands"].get(name, {"failed": 0})["failed"]
 
 
 # --- waiting ----------------------------------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def test_idle_waiters_write_nothing(single: EmbeddedCluster, monkeypatch: pytest
     """Afterward, each gets one item, unless it was cancelled."""
     monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
     peer, _ = single.start(Inbox)
-    waiters, polls = peer._node.member._leader.reads._waiters, Counter[int]()
+    waiters, polls = peer._agent.member._leader.reads._waiters, Counter[int]()
     add = waiters.add
     waiters.add = lambda request, wait, *rest: (polls.update([wait.waiter_id]), add(request, wait, *rest))
 

@@ -17,6 +17,7 @@ import pytest
 from zmqraft import AccessDeniedError, ClosedError, LeaseLostError, LockTimeoutError, ObjectLimits, RequestTimeoutError
 from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.caller.call_queue import Call, CallKind
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
@@ -36,7 +37,6 @@ from zmqraft.replicated.messages import (
     decode_result,
     refusal,
 )
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import locks_codec
 from zmqraft.replicated.store.locks import LOCKS, Locks

@@ -20,8 +20,8 @@ from zmqraft import Replicated, command, query
 from zmqraft.cli.check import _findings
 from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, ObjectLimits, Queue, Table, unknown_fields
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.leader import invoker
-from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import view
 from zmqraft.replicated.store.records import Store
 

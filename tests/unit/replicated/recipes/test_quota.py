@@ -16,7 +16,7 @@ from zmqraft import DiskFullError, JobQueue, KeyValue, QuotaExceededError, Repli
 from zmqraft.contrib.connection import Connection
 from zmqraft.contrib.django import RaftCache, SessionStore
 from zmqraft.contrib.limits import RaftStorage
-from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import Store

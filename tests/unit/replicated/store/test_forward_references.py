@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from support.virtual.inline_cluster import InlinePeer
-from zmqraft.replicated.node.owner import code_digest
+from zmqraft.replicated.agent.owner import code_digest
 from zmqraft.replicated.store.codec.discovery import field_types, find_classes
 
 IMPORTS = """

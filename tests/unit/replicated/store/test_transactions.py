@@ -18,7 +18,7 @@ from support.virtual.executors import NO_DATA, Leader, view_of
 from zmqraft import Replicated, command, query
 from zmqraft.errors import CommandError, DecodeError
 from zmqraft.replicated import Queue, Table
-from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.agent.hosting import catalog_of
 
 MIB = 1024 * 1024
 

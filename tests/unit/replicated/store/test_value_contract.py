@@ -18,10 +18,10 @@ from django.utils.functional import cached_property as django_cached_property
 
 from support.virtual.executors import Leader, view_of
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.owner import code_digest
 from zmqraft.replicated.caller.calls import Callee
 from zmqraft.replicated.messages import decode_result
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.owner import code_digest
 from zmqraft.replicated.store.codec import Codec, origins
 from zmqraft.replicated.store.records import Store
 

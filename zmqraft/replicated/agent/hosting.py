@@ -1,6 +1,6 @@
-"""Builds a `Node` for a real process, which is either an application that embeds a peer, or ``zmqraft run``.
+"""Builds an `Agent` for a real process, which is either an application that embeds a peer, or ``zmqraft run``.
 
-`node.py` defines the roles of a node: member, standby worker and observer.
+`agent.py` defines the roles of an agent: member, standby worker and observer.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from zmqraft.client.io.io_thread import IoThread
 from zmqraft.config.settings import ObjectLimits, Settings
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import urls_with_keys
+from zmqraft.replicated.agent.agent import Agent, AgentConfig, Phase
+from zmqraft.replicated.agent.member import Member
+from zmqraft.replicated.agent.owner import Candidate, code_digest
 from zmqraft.replicated.caller.calls import value_types
 from zmqraft.replicated.caller.session import CallSession, SessionDriver
 from zmqraft.replicated.leader.worker import ThreadWorker
-from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig, Phase
-from zmqraft.replicated.node.owner import Candidate, code_digest
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.host.local_updates import PrivateContext
@@ -42,8 +42,8 @@ logger = get_logger(__name__)
 _ABANDONED_THREADS_MAX: Final = 8
 
 
-class RealNodePlatform:
-    """The `NodePlatform` with real clocks, threads and sockets."""
+class RealAgentPlatform:
+    """The `AgentPlatform` with real clocks, threads and sockets."""
 
     now = staticmethod(time.monotonic)
     wall_seconds = staticmethod(time.time)
@@ -66,71 +66,71 @@ class RealNodePlatform:
         return IoThread(session, self.options)
 
 
-class NodeHealth(PeerHealth):
-    """What the monitor knows about a node. An observer or a standby worker has no `ZmqRaft` in its process."""
+class AgentHealth(PeerHealth):
+    """What the monitor knows about an agent. An observer or a standby worker has no `ZmqRaft` in its process."""
 
-    def __init__(self, node: Node) -> None:
-        super().__init__(lambda: cast("ZmqRaft | None", node.peer))
-        self._node = node
-        self._members = dict(node.config.peers)
+    def __init__(self, agent: Agent) -> None:
+        super().__init__(lambda: cast("ZmqRaft | None", agent.peer))
+        self._agent = agent
+        self._members = dict(agent.config.peers)
 
     @property
     def peer_id(self) -> str:
-        return self._node.id
+        return self._agent.id
 
     def _client_arguments(self, peer_id: str, url: str) -> tuple[str, dict[str, Any]]:
-        options = cast(RealNodePlatform, self._node.platform).options
-        return self._node.config.local_urls.get(peer_id, url), {"options": options}
+        options = cast(RealAgentPlatform, self._agent.platform).options
+        return self._agent.config.local_urls.get(peer_id, url), {"options": options}
 
     def _link_urls(self, members: dict[str, str]) -> dict[str, str]:
-        if self._node.peer is None:
-            return urls_with_keys(members.items(), self._node.config.peers)
+        if self._agent.peer is None:
+            return urls_with_keys(members.items(), self._agent.config.peers)
         return super()._link_urls(members)
 
     def status(self) -> dict[str, Any]:
         """Fetch the status. A standby worker requests it from the process that runs the peer."""
-        node = self._node
-        if node.peer is not None or node.phase is not Phase.RUNNING:
+        agent = self._agent
+        if agent.peer is not None or agent.phase is not Phase.RUNNING:
             return super().status()
-        is_standby = node.config.open_peer is not None
-        url = node.config.peers.get(node.id)
+        is_standby = agent.config.open_peer is not None
+        url = agent.config.peers.get(agent.id)
         if is_standby and url is not None:
-            with self.connect(node.id, url, idle_timeout=self.timeout) as client:
-                return {"id": node.id} | request_status(client)
-        index = node.local_copy.state.position.log_index
-        return {"state": "Observer", "id": node.id, "leaderId": None, "lastApplied": index}
+            with self.connect(agent.id, url, idle_timeout=self.timeout) as client:
+                return {"id": agent.id} | request_status(client)
+        index = agent.local_copy.state.position.log_index
+        return {"state": "Observer", "id": agent.id, "leaderId": None, "lastApplied": index}
 
     def liveness_error(self) -> str | None:
-        node = self._node
+        agent = self._agent
         if (reason := super().liveness_error()) is not None:
             return reason
-        if node.phase is Phase.CLOSED:
+        if agent.phase is Phase.CLOSED:
             return "the peer is closed"
-        if node.phase is Phase.FAILED:
-            return f"the peer has failed{see_log(node.error)}"
-        threads = 0 if node.member is None else node.member.abandoned_threads
+        if agent.phase is Phase.FAILED:
+            return f"the peer has failed{see_log(agent.error)}"
+        threads = 0 if agent.member is None else agent.member.abandoned_threads
         if threads >= _ABANDONED_THREADS_MAX:
             return f"{threads} threads still run aborted commands or queries; see zmqraft doctor"
         return None
 
     def readiness_error(self) -> str | None:
-        node = self._node
+        agent = self._agent
         raft = self._get_raft()
-        if node.phase is Phase.NEW:
+        if agent.phase is Phase.NEW:
             return "the peer is starting"
         if (reason := self.liveness_error()) is not None:
             return reason
-        if node.local_copy.failure is not None:
+        if agent.local_copy.failure is not None:
             return "the replica has failed; see zmqraft doctor"
-        if node.member is not None and node.member.restore_wait is not None:
+        if agent.member is not None and agent.member.restore_wait is not None:
             return RESTORING
-        if failed := node.failed_upgrades:
+        if failed := agent.failed_upgrades:
             return f"the upgrade of {', '.join(failed)} has failed; see zmqraft doctor"
         reason = None if raft is None else catch_up_error(raft, self.timeout)
         if reason is not None:
             return reason
-        if not node.is_ready:
-            return NO_LEADER if node.started.done() else "the objects have not caught up yet"
+        if not agent.is_ready:
+            return NO_LEADER if agent.started.done() else "the objects have not caught up yet"
         return None
 
 
@@ -157,8 +157,8 @@ def _add_limits_to_digests(catalog: Catalog, limits: ObjectLimits) -> None:
             definition.digest += f"({limits.upgrade_size},{limits.upgrade_timeout:g})"
 
 
-def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:
-    """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
+def member_agent(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Agent:
+    """Return the agent of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
     compact = settings.data.compact
     if compact.keep_files == "auto":
         # Objects use no request ids, so old log files can be deleted even if request ids are set to never expire.
@@ -191,7 +191,7 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     limits = limits or settings.object_limits
     _add_limits_to_digests(catalog, limits)
     development_dir = str(settings.data.directory) if settings.local else None
-    config = NodeConfig(
+    config = AgentConfig(
         id=settings.id,
         peers=urls,
         secret=settings.secret,
@@ -203,15 +203,15 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
         spares={spare.id: spare.url for spare in settings.spares if spare.id != settings.id},
     )
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
-    node = Node(config, catalog, RealNodePlatform(options))
-    health = NodeHealth(node)
-    return node
+    agent = Agent(config, catalog, RealAgentPlatform(options))
+    health = AgentHealth(agent)
+    return agent
 
 
-def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -> tuple[Node, ZmqRaft]:
-    """Return a node that only hosts ``objects``, and its peer.
+def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -> tuple[Agent, ZmqRaft]:
+    """Return an agent that only hosts ``objects``, and its peer.
 
-    Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
+    Call `Agent.claim_start`, `Agent.start` and `Agent.close`. ``stopped`` and the exceptions are those of `build_peer`.
     """
-    node = member_node(settings, catalog_of(objects), limits=None, serves_monitor=False)
-    return node, cast(ZmqRaft, node.open_peer(stopped))
+    agent = member_agent(settings, catalog_of(objects), limits=None, serves_monitor=False)
+    return agent, cast(ZmqRaft, agent.open_peer(stopped))

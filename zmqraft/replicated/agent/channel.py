@@ -17,10 +17,10 @@ from typing import Final
 from zmqraft._process import check_process, make_sigterm_effective
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.errors import RequestTimeoutError
+from zmqraft.replicated.agent.agent import Agent, Phase
 from zmqraft.replicated.caller.calls import Channel, ChannelDriver, check_not_in_command
 from zmqraft.replicated.caller.session import Routing
 from zmqraft.replicated.messages import Position
-from zmqraft.replicated.node.node import Node, Phase
 from zmqraft.replicated.store.kernel import current_pid
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
@@ -30,21 +30,21 @@ _RUNNING: Final = Phase.RUNNING
 
 
 class LocalCopyChannel(Channel):
-    """Connects a node with the application: its objects, its calls and its callbacks.
+    """Connects an agent with the application: its objects, its calls and its callbacks.
 
     Args:
-        node: The node whose local copy the objects show.
+        agent: The agent whose local copy the objects show.
         is_stepwise: Whether the objects move on to a newer state only in the driver's thread. In an event loop, they
             then change only while the application awaits something. If false, each read sees the latest state.
         timeout: The seconds for which a read waits for the first catch-up. A stepwise read never waits.
     """
 
-    def __init__(self, node: Node, *, is_stepwise: bool, timeout: float) -> None:
-        super().__init__(node.new_session())
-        self.node = node
-        self.random = node.platform.random
+    def __init__(self, agent: Agent, *, is_stepwise: bool, timeout: float) -> None:
+        super().__init__(agent.new_session())
+        self.agent = agent
+        self.random = agent.platform.random
         self.events = Emitter()
-        #: The functions to call in the driver's thread after the objects have changed, or the node has stopped. The
+        #: The functions to call in the driver's thread after the objects have changed, or the agent has stopped. The
         #: dict serves as an ordered set.
         self.watchers: dict[Callable[[], None], None] = {}
         self._is_stepwise = is_stepwise
@@ -60,7 +60,7 @@ class LocalCopyChannel(Channel):
         self._shown_lock = threading.RLock()
         # The routing and the members that were last passed to the session.
         self._routing: Routing | None = None
-        self._members = node.members
+        self._members = agent.members
         # Whether `_on_change` has scheduled an `_update` that has not run yet.
         self._is_posted = False
         self._is_open = False
@@ -75,28 +75,28 @@ class LocalCopyChannel(Channel):
         self.adopt_objects()
 
     def adopt_objects(self) -> None:
-        """Attach the objects in the node's catalog to a new `View`, so that they show the local copy's state."""
-        node = self.node
+        """Attach the objects in the agent's catalog to a new `View`, so that they show the local copy's state."""
+        agent = self.agent
         latest = self._stepwise_store if self._is_stepwise else self._store
-        view = View(node.catalog, latest, node.platform.wall_seconds)
+        view = View(agent.catalog, latest, agent.platform.wall_seconds)
         self.view = view
         view.is_starting = self._reader_id == 0
-        view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
-        view.adopt(node.catalog)
+        view.is_in_use = lambda: agent.phase is _RUNNING and self.view is view
+        view.adopt(agent.catalog)
         self.views.append(view)
 
     def open(self, driver: ChannelDriver) -> None:
-        """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
+        """Begin to use a driver for the session. Call this between `Agent.claim_start` and `Agent.start`."""
         self.driver = driver
         self.session.post = driver.post
         self.process_id = os.getpid()
         self._is_open = True
-        self.node.on_change = self._on_change
-        self.node.on_leader = self._on_leader
-        self.node.started.add_done_callback(lambda _: driver.post(self._update))
+        self.agent.on_change = self._on_change
+        self.agent.on_leader = self._on_leader
+        self.agent.started.add_done_callback(lambda _: driver.post(self._update))
 
     def close(self) -> None:
-        """Fail the pending calls and stop the driver, after the node has stopped."""
+        """Fail the pending calls and stop the driver, after the agent has stopped."""
         if self._is_open:
             self.driver.close()
         for watcher in [*self.watchers]:
@@ -105,8 +105,8 @@ class LocalCopyChannel(Channel):
     def check(self) -> None:
         check_not_in_command()
         self.check_process()
-        if self.node.phase is not _RUNNING:
-            error = self.node.error
+        if self.agent.phase is not _RUNNING:
+            error = self.agent.error
             if error is not None:
                 raise error
         if self._is_open:
@@ -122,37 +122,37 @@ class LocalCopyChannel(Channel):
     @property
     def has_caught_up(self) -> bool:
         """Whether the local copy has everything that was committed before the start, so that it may be read."""
-        started = self.node.started
+        started = self.agent.started
         return started.done() and started.exception() is None
 
     def _check_readable(self) -> None:
         """Wait for the first catch-up if the caller may block, and raise an error if it has not happened."""
         self.check_process()  # In a forked child, the state would never change again.
-        node = self.node
+        agent = self.agent
         # The library's own threads must not wait, because the catch-up depends on them. They can get here through a
         # callback or a log handler.
         is_library_thread = threading.current_thread().name.lower().startswith("zmqraft")
         may_wait = not self._is_stepwise and not is_library_thread
-        if may_wait and node.phase is _RUNNING and not self.has_caught_up:
-            futures.wait([node.started], min(self._timeout, threading.TIMEOUT_MAX))
+        if may_wait and agent.phase is _RUNNING and not self.has_caught_up:
+            futures.wait([agent.started], min(self._timeout, threading.TIMEOUT_MAX))
         if not self.has_caught_up:
-            raise node.error or self._not_caught_up(may_wait)
+            raise agent.error or self._not_caught_up(may_wait)
         self._reader_id = os.getpid()
         self.view.is_starting = False
 
     @property
     def problem(self) -> str | None:
-        # The node always needs the leader, while this channel's session may have been idle since an earlier outage.
-        return self.node.search_problem if self.has_caught_up else self._problem()
+        # The agent always needs the leader, while this channel's session may have been idle since an earlier outage.
+        return self.agent.search_problem if self.has_caught_up else self._problem()
 
     def _problem(self) -> str:
-        return self.node.problem or "no leader has responded, or the data is still loading"
+        return self.agent.problem or "no leader has responded, or the data is still loading"
 
     def start_timeout_error(self, seconds: float) -> RequestTimeoutError:
         """Return the error for a start that has timed out."""
         problem = self._problem()
         error = RequestTimeoutError(
-            f"{self.node.id} has not caught up with the cluster within {seconds:g} s: {problem}"
+            f"{self.agent.id} has not caught up with the cluster within {seconds:g} s: {problem}"
         )
         error.problem = problem
         return error
@@ -162,7 +162,7 @@ class LocalCopyChannel(Channel):
         when = f"within {self._timeout:g} s" if has_waited else "yet"
         remedy = "`await peer.refresh()` first, or check `peer.ready`" if self._is_stepwise else "check `peer.ready`"
         error = RequestTimeoutError(
-            f"cannot read the objects: {self.node.id} has not caught up with the cluster {when} ({problem}); {remedy}"
+            f"cannot read the objects: {self.agent.id} has not caught up with the cluster {when} ({problem}); {remedy}"
         )
         error.problem = problem
         return error
@@ -170,7 +170,7 @@ class LocalCopyChannel(Channel):
     def _store(self) -> Store:
         if self._reader_id != current_pid():
             self._check_readable()
-        return self.node.local_copy.state.store
+        return self.agent.local_copy.state.store
 
     def _stepwise_store(self) -> Store:
         if self._reader_id != current_pid():
@@ -178,7 +178,7 @@ class LocalCopyChannel(Channel):
         if (store := self._shown) is None:
             with self._shown_lock:
                 # Another thread may have chosen a store since the check above.
-                store = self._shown or self.node.local_copy.state.store
+                store = self._shown or self.agent.local_copy.state.store
                 self._shown = store
         return store
 
@@ -187,7 +187,7 @@ class LocalCopyChannel(Channel):
 
         For stepwise objects, only the driver's thread may call this.
         """
-        position = self.node.local_copy.state.position
+        position = self.agent.local_copy.state.position
         # Take the lock only for stepwise objects. A blocking caller may run this method in its own thread (the *direct
         # path*; see `caller.direct`), where it must hold no lock that other threads need.
         if self._is_stepwise:
@@ -200,8 +200,8 @@ class LocalCopyChannel(Channel):
         self.driver.post(self._update)
 
     def _on_change(self) -> None:
-        """Handle a change of the node, in any thread. Wake the driver only if the change matters to it."""
-        node = self.node
+        """Handle a change of the agent, in any thread. Wake the driver only if the change matters to it."""
+        agent = self.agent
         if (wake_caller := self.session.wake_caller) is not None:
             wake_caller()
         with self._shown_lock:
@@ -209,24 +209,24 @@ class LocalCopyChannel(Channel):
             is_awaited = self._shown is not None or has_waiters
         # While someone waits for entries, the applier thread must not rest between batches.
         is_urgent = wake_caller or has_waiters
-        if is_urgent and node.member and node.member.peer:
-            node.member.peer.hurry()
-        has_cluster_changed = node.routing is not self._routing or node.members is not self._members
-        needs_update = is_awaited or has_cluster_changed or node.phase is not _RUNNING
+        if is_urgent and agent.member and agent.member.peer:
+            agent.member.peer.hurry()
+        has_cluster_changed = agent.routing is not self._routing or agent.members is not self._members
+        needs_update = is_awaited or has_cluster_changed or agent.phase is not _RUNNING
         if needs_update and not self._is_posted:
             self._is_posted = True
             self.driver.post(self._update)
 
     def _update(self, now: float) -> None:
-        """Pass the node's changes on to the session, the watchers and the callbacks. Runs in the driver's thread."""
+        """Pass the agent's changes on to the session, the watchers and the callbacks. Runs in the driver's thread."""
         self._is_posted = False
-        self._routing = self.node.routing
-        if self._members is not self.node.members:
-            self._members = self.node.members
+        self._routing = self.agent.routing
+        if self._members is not self.agent.members:
+            self._members = self.agent.members
             self.session.learn(self._members)
         self.advance()
         self.session.on_applied()
-        if (error := self.node.error) is not None:
+        if (error := self.agent.error) is not None:
             self.session.close(error)
         self.session.set_routing(self._routing, now)
         if self.session.held_by is not None and self.has_caught_up:
@@ -236,7 +236,7 @@ class LocalCopyChannel(Channel):
         while self._leader_events and self.has_caught_up:
             leader_id, reason = self._leader_events.popleft()
             self.events.emit("leader", leader_id, reason)
-        if self.node.phase is Phase.FAILED and not self._has_failed:
+        if self.agent.phase is Phase.FAILED and not self._has_failed:
             self._has_failed = True
             make_sigterm_effective()
-            self.events.emit("error", self.node.error)
+            self.events.emit("error", self.agent.error)

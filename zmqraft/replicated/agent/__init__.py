@@ -1,9 +1,9 @@
 """Connects replicated objects to a Raft cluster. docs/design.md, "Transactions", follows a call through these modules.
 
 Every process that calls objects has a `CallSession` (`caller.session`), which sends `messages` to the leader. A process
-that also holds a copy of the state has a `Node`, which owns these parts::
+that also holds a copy of the state has an `Agent`, which owns these parts::
 
-    Node                the lifecycle: start, catch up, repair, close
+    Agent               the lifecycle: start, catch up, repair, close
       LocalCopy         the committed state
       Member            only in a voting peer: the state machine that Raft drives
         Leader          only while that peer leads: routes each request

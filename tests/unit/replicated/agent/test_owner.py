@@ -6,8 +6,8 @@ from io import BytesIO
 from pathlib import Path
 
 from zmqraft import KeyValue
-from zmqraft.replicated.node.hosting import catalog_of
-from zmqraft.replicated.node.owner import Candidate
+from zmqraft.replicated.agent.hosting import catalog_of
+from zmqraft.replicated.agent.owner import Candidate
 
 
 def test_holds_resource_while_owning(tmp_path: Path) -> None:

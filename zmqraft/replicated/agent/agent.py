@@ -6,7 +6,7 @@ can lock the data directory, and then becomes the member.
 
 The background work consists of *routines*. A routine is a generator that yields either a request, to receive the
 response, or the time until which it wants to sleep. All routines run in the thread of one `CallSession`, which sends
-their requests to the leader. The first routine is `Node._run`.
+their requests to the leader. The first routine is `Agent._run`.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
 from zmqraft.protocol.part_size import next_part_size
 from zmqraft.replicated import compatibility
+from zmqraft.replicated.agent.member import Member, Threads
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.caller.session import CallSession, Routine, Routing, SessionDriver, Task
 from zmqraft.replicated.leader.clock import REPORT_INTERVAL
 from zmqraft.replicated.local_copy import LocalCopy, State
 from zmqraft.replicated.messages import PING, REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
-from zmqraft.replicated.node.member import Member, Threads
 from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
@@ -63,9 +63,9 @@ _CHECK_INTERVAL: Final = 0.01
 _ORPHANS_INTERVAL: Final = 1.0
 #: Seconds before a failed background request is retried.
 _RETRY_DELAY: Final = 0.5
-#: Seconds after which a starting node logs what it is waiting for.
+#: Seconds after which a starting agent logs what it is waiting for.
 _WARNING_DELAY: Final = 1.5
-#: How many times `Node.problem` is updated per `_WARNING_DELAY`. A call that times out reports that reason, so it must
+#: How many times `Agent.problem` is updated per `_WARNING_DELAY`. A call that times out reports that reason, so it must
 #: be more current than the log.
 _EXPLANATIONS_PER_WARNING: Final = 15
 #: An observer is not ready if the leader has not responded for this many seconds.
@@ -73,17 +73,17 @@ _CONTACT_TIMEOUT: Final = 2.0
 
 
 class Phase(enum.Enum):
-    """The run state of a node. It only moves forward."""
+    """The run state of an agent. It only moves forward."""
 
     NEW = enum.auto()
     RUNNING = enum.auto()
-    #: The peer has stopped by itself. The resources are released by `Node.close`.
+    #: The peer has stopped by itself. The resources are released by `Agent.close`.
     FAILED = enum.auto()
     CLOSED = enum.auto()
 
 
-class NodeRole(enum.Enum):
-    """Where a node gets its entries."""
+class AgentRole(enum.Enum):
+    """Where an agent gets its entries."""
 
     MEMBER = enum.auto()
     #: Another process on this host holds the data directory.
@@ -91,15 +91,15 @@ class NodeRole(enum.Enum):
     OBSERVER = enum.auto()
 
 
-class NodePlatform(Threads, Protocol):
-    """The clocks, threads and sockets of a node, which the simulator replaces. Times are in seconds."""
+class AgentPlatform(Threads, Protocol):
+    """The clocks, threads and sockets of an agent, which the simulator replaces. Times are in seconds."""
 
     def start_driver(self, session: CallSession) -> SessionDriver:
         """Run a session in a new thread."""
 
 
 class RaftPeer(Protocol):
-    """The part of `ZmqRaft` that a node uses."""
+    """The part of `ZmqRaft` that an agent uses."""
 
     @property
     def error(self) -> BaseException | None: ...
@@ -113,8 +113,8 @@ class RaftPeer(Protocol):
 
 
 @dataclass(frozen=True)
-class NodeConfig:
-    """Who a node is, and how it reaches the cluster."""
+class AgentConfig:
+    """Who an agent is, and how it reaches the cluster."""
 
     id: str
     #: Canonical URLs of members, by id.
@@ -135,21 +135,21 @@ class NodeConfig:
     describe_owner: Callable[[], str] | None = None
 
 
-class Node:
+class Agent:
     """A local copy of the objects in ``catalog``, and the background work that keeps it up to date. Thread-safe."""
 
-    def __init__(self, config: NodeConfig, catalog: Catalog, platform: NodePlatform) -> None:
+    def __init__(self, config: AgentConfig, catalog: Catalog, platform: AgentPlatform) -> None:
         self.id = config.id
         self.catalog = catalog
         self.platform = platform
         self.phase = Phase.NEW
-        self.role = NodeRole.OBSERVER if config.open_peer is None else NodeRole.STANDBY
+        self.role = AgentRole.OBSERVER if config.open_peer is None else AgentRole.STANDBY
         #: The local copy that the application reads.
         self.local_copy = LocalCopy(config.id, self._on_change)
         #: The state machine and its peer, once this process is the member.
         self.member: Member | None = None
         self.peer: RaftPeer | None = None
-        #: Completes when the node has caught up for the first time, or has stopped before that.
+        #: Completes when the agent has caught up for the first time, or has stopped before that.
         self.started: Future[None] = Future()
         self.started.set_running_or_notify_cancel()  # Nobody may cancel it.
         #: While `started` is pending, the likely reason for the wait, if it is known.
@@ -184,7 +184,7 @@ class Node:
 
     @property
     def members(self) -> tuple[tuple[str, str], ...]:
-        """The members that the node's own session has found, as ``(id, url)``.
+        """The members that the agent's own session has found, as ``(id, url)``.
 
         Other sessions need this list in case all the peers in the configuration file have been removed.
         """
@@ -198,7 +198,7 @@ class Node:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the node has caught up, has a healthy local copy, and is in contact with a leader."""
+        """Whether the agent has caught up, has a healthy local copy, and is in contact with a leader."""
         if self.phase is not Phase.RUNNING or not self.started.done() or self.local_copy.failure is not None:
             return False
         if (routing := self.routing) is not None:
@@ -218,7 +218,7 @@ class Node:
 
     @property
     def error(self) -> Exception | None:
-        """Why the node cannot be used, or None while it is running."""
+        """Why the agent cannot be used, or None while it is running."""
         if self.phase is Phase.RUNNING:
             return None
         if isinstance(self._error, SchemaError):
@@ -236,18 +236,18 @@ class Node:
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def claim_start(self) -> None:
-        """Enter the running phase. Raises ClosedError if the node was already started or closed."""
+        """Enter the running phase. Raises ClosedError if the agent was already started or closed."""
         with self._lock:
             if self.phase is not Phase.NEW:
                 raise ClosedError("this peer was already started or closed; create a new one, with new objects")
             self.phase = Phase.RUNNING
 
     def start(self) -> None:
-        """Start the node, after `claim_start`.
+        """Start the agent, after `claim_start`.
 
         This raises the errors of `build_peer` and `ZmqRaft.start`. After an error, the caller must call `close`.
         """
-        if self.role is NodeRole.STANDBY:
+        if self.role is AgentRole.STANDBY:
             if (member := self._take_over()) is not None:
                 self.local_copy = member.local_copy
             else:
@@ -261,7 +261,7 @@ class Node:
         self._driver.post(self._begin)
 
     def close(self) -> None:
-        """Stop the node, and wait until its peer has released the data directory. Idempotent."""
+        """Stop the agent, and wait until its peer has released the data directory. Idempotent."""
         self._stop(Phase.CLOSED, error=None)
         if self._driver is not None:
             self._driver.close()
@@ -286,7 +286,7 @@ class Node:
     def open_peer(self, stopped: Callable[[], bool]) -> RaftPeer:
         """Lock and open the data directory.
 
-        If another process holds the directory, `start` makes this node a standby. To get an error instead, call this
+        If another process holds the directory, `start` makes this agent a standby. To get an error instead, call this
         method before `start`.
         """
         assert self.config.open_peer is not None
@@ -319,7 +319,7 @@ class Node:
                     raise ClosedError("the peer is closed")
                 self.member = member
                 self.peer = peer
-                self.role = NodeRole.MEMBER
+                self.role = AgentRole.MEMBER
         except BaseException:
             peer.close()
             raise
@@ -358,7 +358,7 @@ class Node:
             task.wake()
 
     def _spawn(self, routine: Routine[None]) -> Task:
-        """Start a routine. If it raises an exception, the node fails."""
+        """Start a routine. If it raises an exception, the agent fails."""
 
         def guarded() -> Routine[None]:
             try:
@@ -382,11 +382,11 @@ class Node:
         yield self.platform.now() + seconds
 
     def _run(self) -> Routine[None]:
-        """The main routine. It follows the leader unless this node is the member, and starts a member's routines."""
+        """The main routine. It follows the leader unless this agent is the member, and starts a member's routines."""
         self._spawn(self._explain_wait())
         if self.member is None:
             tasks = [self._spawn(self._follow(self.local_copy)), self._spawn(self._catch_up(self.local_copy))]
-            if self.role is NodeRole.OBSERVER:
+            if self.role is AgentRole.OBSERVER:
                 return
             yield from self._await_takeover()
             for task in tasks:
@@ -419,11 +419,11 @@ class Node:
 
     @property
     def search_problem(self) -> str | None:
-        """Why the started node finds no leader, if it is looking for one."""
+        """Why the started agent finds no leader, if it is looking for one."""
         return self._session.connector.search_problem
 
     def _explain_wait(self) -> Routine[None]:
-        """Keep `problem` current until the node has started."""
+        """Keep `problem` current until the agent has started."""
         logged = None
         for count in itertools.count(1):
             yield from self._sleep(_WARNING_DELAY / _EXPLANATIONS_PER_WARNING)
@@ -434,7 +434,7 @@ class Node:
                 self.problem = "it has not joined the cluster yet, and its log says why"
                 continue
             problem = self._session.explain()
-            is_standby = self.role is NodeRole.STANDBY
+            is_standby = self.role is AgentRole.STANDBY
             is_cut_off = is_standby and not self._session.connector.peers.has_responded(self.id)
             if problem is not None and is_cut_off and self.config.describe_owner is not None:
                 problem += f". {self.config.describe_owner()}"
@@ -475,8 +475,8 @@ class Node:
                 self.started.set_result(None)
 
     def _check_code(self, store: Store) -> None:
-        """Log how the code differs from the data. Raises SchemaError if the node must not start with this code."""
-        report = compatibility.check(self.catalog, store, expects_all_objects=self.role is not NodeRole.OBSERVER)
+        """Log how the code differs from the data. Raises SchemaError if the agent must not start with this code."""
+        report = compatibility.check(self.catalog, store, expects_all_objects=self.role is not AgentRole.OBSERVER)
         if not self.started.done():
             report.verify()
         if self.member is not None:

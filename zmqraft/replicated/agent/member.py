@@ -3,8 +3,8 @@
 It has three duties:
 
 1. It applies committed entries to the `LocalCopy`, and takes and restores its snapshots. If that copy fails, the log
-   keeps delivering entries. `Node` then *repairs* the local copy with a copy of the leader's state, which may be behind
-   or ahead of the local log.
+   keeps delivering entries. `Agent` then *repairs* the local copy with a copy of the leader's state, which may be
+   behind or ahead of the local log.
 2. It creates a `Leader` when this peer can lead, and closes it when the term ends.
 3. It passes requests to that leader, redirects them to another one, or *holds* them (keeps them waiting) during
    an election.
@@ -36,6 +36,9 @@ from zmqraft.errors import (
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import compatibility, manifests
+from zmqraft.replicated.agent import jobs
+from zmqraft.replicated.agent.history import History
+from zmqraft.replicated.agent.restore import RESTORED, explain_split
 from zmqraft.replicated.caller.session import Routing
 from zmqraft.replicated.leader import migration, sessions
 from zmqraft.replicated.leader.executor import Executor, PendingRequest
@@ -57,9 +60,6 @@ from zmqraft.replicated.messages import (
     not_understood,
     refusal,
 )
-from zmqraft.replicated.node import jobs
-from zmqraft.replicated.node.history import History
-from zmqraft.replicated.node.restore import RESTORED, explain_split
 from zmqraft.replicated.store import formats, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
@@ -332,7 +332,7 @@ class Member(HostedMachine):
         self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
 
     def _verify(self, store: Store) -> None:
-        """Run the startup check now, if this peer is elected before `Node` has run it."""
+        """Run the startup check now, if this peer is elected before `Agent` has run it."""
         if not self.is_verified:
             compatibility.check(self._catalog, store, expects_all_objects=False).verify()
             self.is_verified = True

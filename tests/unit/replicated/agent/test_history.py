@@ -10,9 +10,9 @@ import pytest
 
 from support.storage.logs import batch_of, make_entry
 from zmqraft.replicated import ObjectLimits
+from zmqraft.replicated.agent.history import History
 from zmqraft.replicated.local_copy import State
 from zmqraft.replicated.messages import Position
-from zmqraft.replicated.node.history import History
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import EMPTY, Store
 from zmqraft.storage import FileLog
