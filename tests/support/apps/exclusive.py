@@ -13,12 +13,14 @@ from zmqraft.protocol.keys import Caller
 from zmqraft.server.engine.engine import Changes
 from zmqraft.server.engine.queues import CommandQueue, Wakeup
 from zmqraft.server.host.host import Host, HostedMachine
+from zmqraft.server.host.interface import MachineKind
 
 
 class Appender(HostedMachine):
     """Appends the frames of each call, and replies once they are applied. Other requests get the caller's identity."""
 
     peer: Host
+    kind = MachineKind.OBJECTS
     is_inline = True
 
     def __init__(self) -> None:

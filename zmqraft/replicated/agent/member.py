@@ -65,7 +65,7 @@ from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import Definition, Schema, read_schema
 from zmqraft.server.host.host import HostedMachine
-from zmqraft.server.host.interface import Changes, ClusterView, MachineHost, Shortage
+from zmqraft.server.host.interface import Changes, ClusterView, MachineHost, MachineKind, Shortage
 
 logger = get_logger(__name__)
 
@@ -122,6 +122,7 @@ class Member(HostedMachine):
     ``on_change`` is called in any thread after the local copy or ``routing`` has changed.
     """
 
+    kind = MachineKind.OBJECTS
     apply_delay = 0.008
     # Lower than the default, because a request for objects takes a hundred times as long as a plain log update.
     message_count_max = 256

@@ -10,6 +10,7 @@ import pytest
 
 from zmqraft.config.settings import CompactSettings
 from zmqraft.server.host.compaction_policy import CompactionPolicy, SnapshotState
+from zmqraft.server.host.interface import MachineKind
 
 NODE_MEMBER = {"zmq_raft_members.return_value": ["b"]}
 
@@ -20,7 +21,7 @@ def policy_of(applied: int, waiting_index: int = 0, **engine_state: Any) -> Comp
     log.size_between = lambda first, last: last - first + 1
     log.shortage.return_value = None
     log.snapshot_spare_size.return_value = math.inf
-    engine = Mock(log=log, last_applied=applied, is_exclusive=False, is_receiving_snapshot=False)
+    engine = Mock(log=log, last_applied=applied, is_receiving_snapshot=False)
     engine.disk.snapshot_spare_size = math.inf
     engine.settings.id = "a"
     engine.settings.data.compact = CompactSettings(after_bytes=100, keep_bytes=50)
@@ -28,7 +29,9 @@ def policy_of(applied: int, waiting_index: int = 0, **engine_state: Any) -> Comp
     engine.zmq_raft_members.return_value = []
     engine.clients.log_readers.retention_reason.return_value = None
     engine.configure_mock(**engine_state)
-    machine = Mock(has_snapshots=True, log_fullness=lambda _: 0.0, retention_reason=lambda *_: None)
+    machine = Mock(
+        kind=MachineKind.STATE_MACHINE, has_snapshots=True, log_fullness=lambda _: 0.0, retention_reason=lambda *_: None
+    )
     waiting = Mock(index=waiting_index, size=1) if waiting_index else None
     return CompactionPolicy(engine, machine, waiting, wall_seconds=lambda: 0.0)
 
