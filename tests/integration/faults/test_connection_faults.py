@@ -29,6 +29,7 @@ from zmqraft.config.settings import BroadcastSettings, DataSettings, PeerAddress
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.server import ZmqRpcSocket
 from zmqraft.server.builder import build_peer
+from zmqraft.server.engine.peers import addresses
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.transport import binding
 
@@ -300,12 +301,12 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
         for peer in peers:
             peer.submit(b"x").result(WAIT_TIMEOUT_S)
         peers[0].close()
-        real = Settings._link_url
+        real = addresses._resolve_url
 
-        def link_url(self: Settings, peer_id: str, url: str) -> str:
-            return "tcp://gone.test:1" if (self.id, peer_id) == ("1", "2") else real(self, peer_id, url)
+        def resolve_url(own: Settings, peer_id: str, url: str) -> str:
+            return "tcp://gone.test:1" if (own.id, peer_id) == ("1", "2") else real(own, peer_id, url)
 
-        cluster.enter_context(pytest.MonkeyPatch.context()).setattr(Settings, "_link_url", link_url)
+        cluster.enter_context(pytest.MonkeyPatch.context()).setattr(addresses, "_resolve_url", resolve_url)
         cluster.add(settings[0])
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         text = "1 cannot reach 2, although both are up: tcp://gone.test:1 has a host name that does not resolve"

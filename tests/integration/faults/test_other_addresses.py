@@ -27,6 +27,7 @@ from zmqraft.config.settings import PeerAddress, Settings
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port, split_key, with_key
 from zmqraft.server import ZmqRaft, build_peer
+from zmqraft.server.engine.peers.addresses import resolve_urls
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.probe import probe_cluster
 from zmqraft.server.offline.move import move_offline
@@ -90,7 +91,7 @@ def with_first_at(settings: Settings, url: str) -> Settings:
 
 def link_to_first(settings: Settings) -> str:
     with contextlib.closing(build_peer(settings)) as peer:
-        return peer.settings.link_urls(peer.engine.link_urls)["1"]
+        return resolve_urls(peer.settings, peer.engine.link_urls)["1"]
 
 
 @pytest.mark.quick

@@ -28,6 +28,7 @@ from zmqraft.replicated.caller.session import CallSession, SessionDriver
 from zmqraft.replicated.leader.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
+from zmqraft.server.host.interface import local_urls, resolve_urls
 from zmqraft.server.host.local_updates import PrivateContext
 from zmqraft.server.monitor import web_monitor
 from zmqraft.server.monitor.source import NO_LEADER, RESTORING, PeerHealth, catch_up_error, see_log
@@ -185,7 +186,7 @@ def member_agent(settings: Settings, catalog: Catalog, limits: ObjectLimits | No
     candidate = Candidate(settings.id, settings.url, settings.data.directory, catalog)
     # Create a monitor without starting it. If its package is missing, that raises an error now, in every worker.
     monitor()
-    urls = settings.link_urls(dict(settings.peer_urls))
+    urls = resolve_urls(settings, dict(settings.peer_urls))
     # A spare peer is not in the list of peers. Add it, so that its standby workers can find the cluster through it.
     urls.setdefault(settings.id, settings.url)
     limits = limits or settings.object_limits
@@ -197,7 +198,7 @@ def member_agent(settings: Settings, catalog: Catalog, limits: ObjectLimits | No
         secret=settings.secret,
         open_peer=open_peer,
         describe_owner=candidate.describe_owner,
-        local_urls=settings.local_urls,
+        local_urls=local_urls(settings),
         limits=limits,
         development_dir=development_dir,
         spares={spare.id: spare.url for spare in settings.spares if spare.id != settings.id},

@@ -20,6 +20,7 @@ from zmqraft.config.settings import Settings
 from zmqraft.errors import ClosedError, CorruptionError
 from zmqraft.protocol.contexts import check_resources
 from zmqraft.protocol.zmq_io import send_message
+from zmqraft.server.engine.peers.addresses import keys_of, resolve_urls
 from zmqraft.server.engine.repair import Repair, settings_for_log, stored_members
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind_router, new_router
@@ -81,7 +82,7 @@ class _RepairSockets:
         check_resources()
         self._access: Access | None = None
         if settings.keys is not None:
-            settings.keys.members = settings.keys_of(members.items()) | {settings.keys.public}
+            settings.keys.members = keys_of(settings, members.items()) | {settings.keys.public}
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
             stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
         self._router = new_router(self._context)
@@ -121,7 +122,7 @@ class _RepairSockets:
                     repair.receive_reply(peer_id, frames, time.monotonic())
 
     def _update_links(self, repair: Repair) -> None:
-        for peer_id, url in self._settings.link_urls(repair.urls).items():
+        for peer_id, url in resolve_urls(self._settings, repair.urls).items():
             link = self._links.get(peer_id)
             if link is not None and link.url == url:
                 continue

@@ -15,7 +15,7 @@ from zmqraft.core.log_terms import LogTerms
 from zmqraft.core.raft import Raft
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import split_key, with_key
-from zmqraft.server.engine.peers.addresses import AddressBook, MemberReport
+from zmqraft.server.engine.peers.addresses import AddressBook, MemberReport, resolve_urls
 from zmqraft.server.engine.peers.identities import Identities
 
 OWN_ID = "learner"
@@ -279,4 +279,4 @@ def test_confirmed_move_outlasts_its_translation() -> None:
     learner.book.observe("a", MemberReport(current, 1, 1, 2, True, CLUSTER_ID))
     learner.raft.step_committed_entries(Terms(1, (2,)), [(1, current)], 0.0)
     learner.book.update({}, seeks_admission=False, has_leader=True)
-    assert learner.settings.link_urls(learner.book.link_urls) == {"a": new_url}
+    assert resolve_urls(learner.settings, learner.book.link_urls) == {"a": new_url}

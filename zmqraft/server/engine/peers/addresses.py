@@ -11,13 +11,15 @@ and keys", gives the order of the sources.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from zmqraft.config.settings import PeerAddress, Settings, stored_facts
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.raft import Raft, Role
-from zmqraft.protocol.url import split_key
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
 from zmqraft.server.engine.peers.identities import Identities
 
 
@@ -68,6 +70,67 @@ def moved_urls(settings: Settings, stored: Mapping[str, str]) -> dict[str, str]:
     """Map the stored URL of each member that the file has at another address, with the same key, to its new URL."""
     urls = {stored[peer.id]: peer.url for peer in settings.known_peers if peer.id in stored}
     return {old: new for old, new in urls.items() if has_moved(old, new)}
+
+
+def keys_of(settings: Settings, members: Iterable[tuple[str, str]]) -> frozenset[str]:
+    """Return the public keys of ``members``, given as ``(id, url)`` pairs from the cluster configuration."""
+    configured_urls = {peer.id: peer.url for peer in settings.known_peers}
+    keys = set()
+    for peer_id, url in members:
+        _, key = split_key(url)
+        if not key and peer_id in configured_urls:
+            # The stored URL has no key, so use the key that the settings give for this peer.
+            _, key = split_key(configured_urls[peer_id])
+        if key and key != NO_KEY:
+            keys.add(key)
+    return frozenset(keys)
+
+
+def resolve_urls(settings: Settings, members: Mapping[str, str]) -> dict[str, str]:
+    """Translate ``members``, the URLs by id in the cluster configuration, to the URLs to connect to."""
+    # Omit a member whose URL is invalid, instead of raising an error. The configuration comes from the leader's
+    # log, and a follower that refused it would halt replication.
+    urls = {}
+    for peer_id, url in members.items():
+        with contextlib.suppress(ConfigurationError):
+            link_url = _resolve_url(settings, peer_id, url)
+            parse_url(link_url)  # Raises ConfigurationError if the URL is invalid.
+            urls[peer_id] = link_url
+    return urls
+
+
+def _resolve_url(settings: Settings, peer_id: str, url: str) -> str:
+    """Return the URL to connect to, for a member whose URL in the cluster configuration is ``url``."""
+    if settings.keys is None or _key_of(url):
+        return stored_facts(settings).moved_urls.get(url, url)
+    if any(peer.plain is not None for peer in settings.peers):
+        # This cluster stores plaintext URLs on purpose; see `Settings.peer_urls`.
+        return with_key(url, NO_KEY)
+    # The configuration was stored before the cluster had keys, so take the member's key from the settings.
+    known_keys = keys_of(settings, [(peer_id, url)])
+    if known_keys:
+        (key,) = known_keys
+        return with_key(url, key)
+    # The member's key is unknown. With this peer's own key in its place, the handshake fails with a warning that
+    # explains the problem.
+    return with_key(url, settings.keys.public)
+
+
+def local_urls(settings: Settings) -> dict[str, str]:
+    """Return the URLs that clients on this host use instead of the advertised ones, by peer id.
+
+    If this peer has an explicit bind address, local clients connect to that address, because a host behind NAT may
+    be unable to reach its own public address. Otherwise, the result is empty.
+    """
+    if settings.router_bind is None:
+        return {}
+    host, _, port = settings.router_bind.removeprefix("tcp://").rpartition(":")
+    # A wildcard is not an address to connect to, so use loopback instead.
+    if host in ("*", "0.0.0.0"):
+        host = "127.0.0.1"
+    elif host == "[::]":
+        host = "[::1]"
+    return {settings.id: with_key(f"tcp://{host}:{port}", settings.keys.public if settings.keys else "")}
 
 
 def _key_of(url: str) -> str:
@@ -134,7 +197,7 @@ class AddressBook:
         self._caller_url: dict[str, str] = {}
         # The inputs from which the following URLs were last computed.
         self._inputs: tuple[object, ...] = ()
-        #: The peers to which the host keeps a link. `Settings.link_urls` translates these URLs after a move.
+        #: The peers to which the host keeps a link. `resolve_urls` translates these URLs after a move.
         self.link_urls: dict[str, str] = {}
         #: The part of `link_urls` that this peer polls; see `Poller`.
         self.polled_urls: dict[str, str] = {}
