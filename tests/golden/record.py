@@ -25,7 +25,7 @@ from zmqraft.contrib.limits import RaftStorage
 from zmqraft.core.raft import Role
 from zmqraft.protocol.keys import AUTHORIZED_NAME, read_authorized_keys
 from zmqraft.protocol.peer_status import Rejection, planned
-from zmqraft.protocol.status import ENTRIES, SECONDS
+from zmqraft.protocol.status import ENTRIES, SECONDS, read_status
 from zmqraft.protocol.url import NO_KEY, with_key
 from zmqraft.replicated import messages
 from zmqraft.replicated.agent import owner
@@ -166,7 +166,7 @@ def _small_files(directory: Path) -> Samples:
     source = MagicMock(client_options={"secret": files.SECRET})
     config = MagicMock(peers=files.PEERS, cluster_id=None)
     with patch("os.urandom", lambda size: bytes(range(size))):
-        head = Head.of(source, config, {"hasObjects": False, "diverged": {"b": [1, 2]}})
+        head = Head.of(source, config, read_status({"hasObjects": False, "diverged": {"b": [1, 2]}}))
     yield "head of a backup with an alarm and the hash of a secret", head.encode()
 
     with patch.object(keys_command, "new_secret_key", lambda: "01" * 32):
