@@ -12,7 +12,7 @@ import pytest
 
 from support.clusters.local_cluster import wait_for
 from support.clusters.process_cluster import SECRET
-from support.command import WAIT_TIMEOUT_S, free_url
+from support.command import WAIT_TIMEOUT_S, free_url, run_command
 from support.storage.logs import compact_to
 from support.zmq_raft.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
 from support.zmq_raft.node import NodeProcess
@@ -102,6 +102,39 @@ def test_read_replica_follows_a_zmq_raft_leader(tmp_path: Path) -> None:
         assert status()["replica"] is None
         cluster.stop()
         assert len({tuple(log[:last]) for log in cluster.logs().values()}) == 1
+
+
+def test_doctor_names_the_resync_of_a_replica_that_zmq_raft_has_removed(tmp_path: Path) -> None:
+    """That leader does not replicate a removal to the removed peer, which therefore still considers itself a member."""
+    with MixedCluster(tmp_path, 3 * NODE) as cluster, cluster.client() as client:
+        members = cluster.ids
+        url = cluster.urls["4"] = free_url()
+        cluster.kinds["4"] = PYTHON
+        cluster.configure("4", members, spares=[{"id": "4", "url": url}])
+        cluster.start("4")
+
+        def status() -> dict[str, Any]:
+            return query_peer(url, WAIT_TIMEOUT_S, secret=SECRET).status
+
+        def diagnosis() -> str:
+            return " ".join(run_command("doctor", "-c", cluster.config_of("4")).stdout.decode().split())
+
+        cluster.wait_caught_up()
+        wait_for(lambda: status()["admission"] is None, "the admission")
+        client.add_member("4", url)
+        cluster.wait_caught_up()
+        assert status()["replica"] is None
+        cluster.elect(members)
+        client.remove_member("4")
+        advice = "The spare 4 has missed its removal, so it does not follow the cluster as a read replica. Resync 4:"
+        wait_for(lambda: advice in diagnosis(), "the advice")
+
+        cluster.stop("4")
+        shutil.rmtree(cluster.data("4"))
+        cluster.start("4")
+        cluster.wait_caught_up()
+        assert status()["replica"]["problem"] is None
+        assert "Resync" not in diagnosis()
 
 
 @pytest.mark.parametrize("kind", BOTH)
