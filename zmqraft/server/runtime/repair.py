@@ -22,7 +22,7 @@ from zmqraft.protocol.contexts import check_resources
 from zmqraft.protocol.zmq_io import send_message
 from zmqraft.server.engine.peers.addresses import keys_of, resolve_urls
 from zmqraft.server.engine.repair import Repair, settings_for_log, stored_members
-from zmqraft.server.transport.auth import Access, ZapAuthenticator
+from zmqraft.server.transport.auth import Access, ZapAuthenticator, listed_ids
 from zmqraft.server.transport.binding import bind_router, new_router
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 from zmqraft.storage.fs.failure import wrap_os_errors
@@ -84,7 +84,7 @@ class _RepairSockets:
         if settings.keys is not None:
             settings.keys.members = keys_of(settings, members.items()) | {settings.keys.public}
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
-            stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
+            stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id, listed_ids(settings)))
         self._router = new_router(self._context)
         stack.callback(self._router.close, linger=0)
         self._router.setsockopt(zmq.MAXMSGSIZE, settings.message_size_max)

@@ -19,6 +19,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.connections import with_descriptor
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import ConnectionState, Failure, OutgoingConnection, SocketPoller
+from zmqraft.protocol.url import split_key
 from zmqraft.protocol.zmq_io import receive_messages, send_message
 from zmqraft.server.engine.peers.remote_peer import WireMessage
 
@@ -253,3 +254,37 @@ class ZmqRpcSocket(OutgoingConnection):
             self._time_out(now)
         else:
             self._attempt(self.address, now)
+
+
+class ListedPeerLink(ZmqRpcSocket):
+    """The link of a peer that is in its own ``peers`` setting, whose key therefore needs no entry in authorized_keys.
+
+    Until such a peer is a member, only the leader accepts its key. Other refusals are normal, as after every restore.
+
+    Args:
+        is_joining: Returns whether a leader serves this peer as a learner at the given time.
+    """
+
+    def __init__(self, *arguments: Any, is_joining: Callable[[float], bool], **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._is_joining = is_joining
+        # When a refusal was last expected. The other peers learn of a promotion a moment after this peer.
+        self._expected_at = -math.inf
+
+    def _report(self, failure: Failure) -> None:
+        if failure is not Failure.KEY_REFUSED:
+            super()._report(failure)
+            return
+        now = time.monotonic()
+        if self._is_joining(now):
+            self._expected_at = now
+        elif failure not in self._reported and now > max(self._down_since, self._expected_at) + _REPORT_AFTER_S:
+            assert self._keys is not None
+            self._reported.add(failure)
+            address, _ = split_key(self.url)
+            logger.warning(
+                "the peer at %s does not accept the key of this process, %s, as that of a member. List this peer in "
+                "the members' configuration files, or run zmqraft member add",
+                address,
+                self._keys.public,
+            )
