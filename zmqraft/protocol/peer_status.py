@@ -6,7 +6,7 @@ They are apart from the engine, so that ``zmqraft status`` need not import it.
 from __future__ import annotations
 
 import enum
-from typing import Final
+from typing import Final, NamedTuple
 
 #: A state machine is *stalled* after a stall of this many seconds, and its peer logs a warning. A leader looks for a
 #: successor at this delay, even if its state machine makes progress.
@@ -48,3 +48,34 @@ def planned(reason: str) -> str:
 def is_planned(reason: str) -> bool:
     """Return whether `planned` has marked the reason for a leader change."""
     return reason.startswith(_PLANNED_TAG)
+
+
+#: The reason that the queues give for dropping a request at their limit.
+OVER_LIMIT: Final = "too many pending calls"
+
+
+class Backlog(enum.Enum):
+    """A kind of pending request with a limit of its own, and the remedy for reaching it."""
+
+    COMMANDS = "commands", "Keep fewer or smaller commands in flight, or make them faster"
+    QUERIES = "queries", "Keep fewer queries in flight, make them faster, or read from a peer's local state"
+    READS = (
+        "watches and other reads of objects",
+        "Close unused watches, or let many consumers share one watch of a wider prefix",
+    )
+    WAITS = "calls that wait for a queue", "Run fewer idle consumers"
+    SCHEDULED_READS = (
+        "reads that wait for their turn",
+        "Keep fewer reads and watches in flight, or give each application its own encryption key",
+    )
+
+    def __init__(self, requests: str, remedy: str) -> None:
+        self.requests = requests
+        self.remedy = remedy
+
+
+class PendingLimit(NamedTuple):
+    """The number and the bytes of pending requests at which further ones are dropped."""
+
+    count_max: int
+    size_max: int

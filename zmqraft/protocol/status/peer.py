@@ -27,6 +27,14 @@ class Snapshot(Record):
     data_size: int = field("dataSize", "Size of the snapshot, in bytes.", Metric(GAUGE, "snapshot_bytes"))
 
 
+class Overload(Record):
+    """A limit on pending requests at which a peer has dropped some."""
+
+    seconds: float = field("seconds", "Time since the last dropped request.")
+    problem: str = field("problem", "The kind of request, and its limit.")
+    remedy: str = field("remedy", "How to stay below the limit.")
+
+
 class Follower(Record):
     """What the leader knows about one follower."""
 
@@ -341,6 +349,9 @@ class PeerStatus(Record):
     )
     rejections: dict[str, RejectedRequest] = field(
         "rejections", "The peers whose address currently rejects requests, by ID."
+    )
+    overloads: dict[str, Overload] = field(
+        "overloads", "The limits on pending requests that were reached, by kind. Absent if none was.", is_optional=True
     )
     wrong_secrets: dict[str, float] = field(
         "wrongSecrets",
