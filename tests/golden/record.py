@@ -116,7 +116,7 @@ def _status_keys() -> list[str]:
         if "status(" not in source and "summarize(" not in source:
             continue
         for function in ast.walk(ast.parse(source)):
-            if isinstance(function, ast.FunctionDef) and function.name.endswith(("status", "summarize")):
+            if isinstance(function, ast.FunctionDef) and function.name.endswith(("status", "summarize", "to_value")):
                 for node in ast.walk(function):
                     names = node.keys if isinstance(node, ast.Dict) else [getattr(node, "slice", None)]
                     keys |= {each.value for each in names if isinstance(each, ast.Constant)}
