@@ -124,6 +124,8 @@ system_packages() {
   # Only promtool is needed, and installing its package would start a server.
   cd "$work"
   has promtool || { apt download prometheus && dpkg -x prometheus_*.deb prometheus; } || skip "promtool"
+  # The same goes for nginx.
+  has nginx || { apt download nginx && dpkg -x nginx_*.deb nginx; } || skip "nginx"
 }
 
 # Seeds are derived from the commit, so that they vary but failures are reproducible. With an odd first seed, two chaos
@@ -146,4 +148,4 @@ else
 fi
 begin 0 system_packages
 "${PYTHON:-python3}" -m venv "$work/venv"
-PATH="$work/venv/bin:$PATH:$work/prometheus/usr/bin"
+PATH="$work/venv/bin:$PATH:$work/prometheus/usr/bin:$work/nginx/usr/sbin"

@@ -21,6 +21,9 @@ from support.command import WAIT_TIMEOUT_S
 from support.process import Process
 
 CHROMIUM = shutil.which("chromium")
+#: The sizes of windows, in CSS pixels.
+PHONE = (360, 560)
+DESKTOP = (1280, 800)
 #: The --disable-* flags also keep it from contacting its vendor's servers.
 _FLAGS = (
     "--headless",
@@ -55,13 +58,36 @@ class Page:
         """Return the value of a JavaScript expression."""
         return self.call("Runtime.evaluate", expression=expression, returnByValue=True)["result"].get("value")
 
+    def run(self, script: str) -> Any:
+        """Like `evaluate`, but wait for a promise, and fail if the script throws. The page must have loaded."""
+        response = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        assert "exceptionDetails" not in response, response
+        return response["result"].get("value")
+
+    def texts(self, selector: str) -> list[str]:
+        """Return the text of each element that matches a CSS selector."""
+        return list(self.run(f"[...document.querySelectorAll({selector!r})].map((each) => each.textContent)"))
+
+    def advance_clock(self, seconds: float) -> None:
+        """Move ``Date.now()`` ahead. Timers are not affected."""
+        self.run(f"{{ const before = Date.now; Date.now = () => before() + {seconds * 1000}; }}")
+
     def text(self) -> str:
         """Return the text that is visible on the page."""
         return str(self.evaluate("document.body.innerText") or "")
 
     def wait_for(self, *fragments: str) -> None:
         """Wait until the page shows all fragments."""
-        wait_for(lambda: all(each in self.text() for each in fragments), f"{fragments} on the page")
+
+        def has_fragments() -> bool:
+            text = self.text()
+            return all(each in text for each in fragments)
+
+        try:
+            wait_for(has_fragments, f"{fragments} on the page")
+        except AssertionError as error:
+            error.add_note(self.text())
+            raise
 
     def resize(self, width: int, height: int = 900, *, dark: bool = False) -> None:
         self.call(
@@ -69,6 +95,20 @@ class Page:
         )
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
+        # The page handles the resize event before it draws the next frame.
+        self.run("new Promise(requestAnimationFrame)")
+
+    def assert_legible(self, name: str) -> None:
+        """Check all text on a phone and on a desktop, in light and dark mode.
+
+        If ZMQRAFT_SCREENSHOTS names a directory, also save screenshots there, whose names begin with ``name``.
+        """
+        script = Path(__file__).with_name("legibility.js").read_text(encoding="utf-8")
+        for (width, height), scheme in itertools.product((PHONE, DESKTOP), ("light", "dark")):
+            self.resize(width, height, dark=scheme == "dark")
+            if (directory := os.environ.get("ZMQRAFT_SCREENSHOTS")) is not None:
+                self.screenshot(Path(directory, f"{name}-{width}-{scheme}.png"))
+            assert self.run(script) == [], (width, scheme)
 
     def screenshot(self, path: Path) -> None:
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", captureBeyondViewport=True)["data"]))

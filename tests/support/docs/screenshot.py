@@ -21,7 +21,7 @@ def main(path: Path) -> None:
                 page.resize(1280, 700, dark=True)
                 # The demo kills the leader after 20 s, and restarts it 20 s later.
                 time.sleep(32)
-                page.wait_for("2 of 3 peers are up")
+                page.wait_for("2 of 3 members are up")
                 page.screenshot(path)
         finally:
             demo.stop()
