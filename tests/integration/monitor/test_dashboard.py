@@ -6,32 +6,32 @@ ZMQRAFT_SCREENSHOTS names a directory for screenshots of each state.
 from __future__ import annotations
 
 import contextlib
-import os
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from support.clusters.local_cluster import SECRET, cluster_settings, wait_for
+from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, run_command
-from support.docs.browser import CHROMIUM, Page, open_page
+from support.docs.browser import CHROMIUM, PHONE, Page, open_page
 from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.config.loading import load_settings
-from zmqraft.config.settings import DataSettings, Settings, WebMonitorSettings
+from zmqraft.config.settings import Settings, WebMonitorSettings
 from zmqraft.protocol import LogEntry
 from zmqraft.server import build_peer
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor.server import serving
-from zmqraft.server.monitor.source import source_of
+from zmqraft.server.monitor.source import Monitored, source_of
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 
 _ROW_POSITIONS = """[...document.querySelectorAll("article")].map(
     (card) => [...card.querySelectorAll("dd")].map((value) => value.getBoundingClientRect().top))"""
-_HAS_CHARTS = """parseFloat(byId("rate").innerText) > 0
+_HAS_CHARTS = """parseFloat(byId("rates").innerText) > 0
     && ["throughput", "latency"].every((id) => byId(id).querySelector("polyline"))"""
 #: Application data.
 _PRIVATE = "ada@example.com"
@@ -42,67 +42,139 @@ def _update_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "INTERVAL", 0.25)
 
 
-def take_screenshots(page: Page, name: str) -> None:
-    """Take screenshots at three widths, in light and dark mode, if ZMQRAFT_SCREENSHOTS is set."""
-    if (directory := os.environ.get("ZMQRAFT_SCREENSHOTS")) is not None:
-        for width, dark in ((360, False), (800, True), (1400, False)):
-            page.resize(width, dark=dark)
-            page.screenshot(Path(directory, f"{name}-{width}.png"))
+@contextlib.contextmanager
+def page_of(peer: Monitored, directory: Path) -> Iterator[Page]:
+    """Serve the dashboard of a peer, and open it."""
+    www = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
+    source = source_of(peer)
+    with serving(www, lambda: source), open_page(www.url, directory / "browser") as page:
+        yield page
+
+
+def init(directory: Path, members: str) -> dict[str, Settings]:
+    """Return the settings of an encrypted cluster with these members, and the spare "d", by ID."""
+    ids = f"{members}d"
+    *peers, spare = (f"{name}=127.0.0.1:{port}" for name, port in zip(ids, free_ports(len(ids)), strict=True))
+    assert run_command("init", directory, *peers, "--spare", spare).returncode == 0
+    return {name: load_settings(directory / "cluster.yaml", id=name) for name in ids}
+
+
+def authorize_spare(directory: Path) -> None:
+    assert run_command("keys", "authorize", directory / "keys/d").returncode == 0
+
+
+def roles(page: Page) -> dict[str, str]:
+    """Return the badge of each card, by ID."""
+    texts = page.texts("article header > *")
+    return dict(zip(texts[::2], texts[1::2], strict=True))
+
+
+def assert_state_is_unknown(page: Page) -> None:
+    page.wait_for("The members refuse this key, so the cluster's state is unknown.")
+    text = page.text()
+    assert page.texts("#health") == ["Unknown"]
+    assert [roles(page)[peer_id] for peer_id in "ab"] == ["Unknown"] * 2
+    assert [each for each in ("Down", "cannot accept writes", "Restart", "data recover") if each in text] == []
+
+
+def test_first_peer_of_a_new_cluster_waits_for_the_others(tmp_path: Path) -> None:
+    with SteadyCluster([init(tmp_path, "abc")["a"]]) as cluster, page_of(cluster.peers["a"], tmp_path) as page:
+        wait_for(lambda: "is waiting for b and c" in page.text().partition("Throughput")[0], "the headline")
+        page.wait_for("Start b and c")
+        assert roles(page)["a"] == "Waiting to join"
+        assert "not a member" not in page.text().lower()
+        assert "stop it" not in page.text()
+        page.assert_legible("first-peer")
+
+
+def test_unauthorized_replica_cannot_tell_the_state(tmp_path: Path) -> None:
+    settings = init(tmp_path, "abc")
+    with SteadyCluster(settings[each] for each in "abc") as cluster:
+        cluster.wait_applied()
+        with page_of(cluster.add(settings["d"]), tmp_path) as page:
+            assert_state_is_unknown(page)
+            page.assert_legible("unauthorized")
+
+
+def test_removed_member_cannot_tell_the_state(tmp_path: Path) -> None:
+    settings = init(tmp_path, "abc")
+    with SteadyCluster(settings[each] for each in "abc") as cluster:
+        cluster.wait_applied()
+        with page_of(cluster.peers["c"], tmp_path) as page:
+            page.wait_for("3 of 3 members are up")
+            remove = ("member", "remove", "-c", tmp_path / "cluster.yaml", "--timeout", str(WAIT_TIMEOUT_S), "c")
+            assert run_command(*remove).returncode == 0
+            assert_state_is_unknown(page)
+            page.assert_legible("removed")
+
+
+def test_stopped_replica_keeps_its_card(tmp_path: Path) -> None:
+    settings = init(tmp_path, "a")
+    authorize_spare(tmp_path)
+    with SteadyCluster(settings.values()) as cluster, page_of(cluster.peers["a"], tmp_path) as page:
+        wait_for(lambda: "Read replica" in page.text() and "Cut off" not in page.text(), "the replica to follow")
+        cluster.peers["d"].close()
+        page.wait_for("The spare d does not respond.", "1 of 1 members")
+        assert roles(page) == {"a": "Leader", "d": "Not responding"}
+        assert "No problems found" not in page.text()
+        assert "Healthy" not in page.text()
+        page.assert_legible("replica-stopped")
+
+
+def test_lost_quorum_counts_only_members_and_has_its_remedy_on_top(tmp_path: Path) -> None:
+    """The peers have real timeouts, because the leader must notice the loss of its quorum."""
+    settings = init(tmp_path, "abc")
+    authorize_spare(tmp_path)
+    with contextlib.ExitStack() as stack:
+        peers = {peer_id: stack.enter_context(build_peer(each)) for peer_id, each in settings.items()}
+        page = stack.enter_context(page_of(peers["a"], tmp_path))
+        page.wait_for("Leader: ", "3 of 3 members are up", "Read replica")
+        peers["b"].close()
+        peers["c"].close()
+        page.wait_for("No quorum: 1 of 3 members are up.", "Unavailable")
+        assert page.texts("#remedy")[0].startswith("Restart b and c with the existing data.")
+        assert "until a leader is elected" not in page.text()
+        page.resize(*PHONE)
+        assert page.run("byId('remedy').getBoundingClientRect().bottom") < PHONE[1]
+        page.assert_legible("no-quorum")
 
 
 def test_tracks_failover_and_membership(tmp_path: Path) -> None:
     """The peers have real timeouts, because the leader must notice the loss of its quorum."""
     settings = {each.id: each for each in cluster_settings(tmp_path, 3)}
-    urls, www = dict(settings["1"].peer_urls), WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
+    urls = dict(settings["1"].peer_urls)
     with contextlib.ExitStack() as stack:
         peers = {peer_id: stack.enter_context(build_peer(each)) for peer_id, each in settings.items()}
-        source = source_of(peers["1"])
-        stack.enter_context(serving(www, lambda: source))
-        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
-        page.wait_for("is the leader", "3 of 3 peers are up", urls["2"], "entries/s", "became leader in term")
-        take_screenshots(page, "complete")
+        page = stack.enter_context(page_of(peers["1"], tmp_path))
+        page.wait_for("Leader: ", "3 of 3 members are up", urls["2"], "entries/s", "became leader in term")
+        page.assert_legible("complete")
 
         peers["3"].close()
-        page.wait_for("Down for", "2 of 3 peers are up", "3 is not running", "cannot tolerate another failure")
-        assert "3 is the leader" not in page.text()
+        page.wait_for("Down for", "2 of 3 members are up", "3 is not running", "cannot tolerate another failure")
+        assert "Leader: 3" not in page.text()
         # The rows of all cards line up, and nothing overflows, even with a peer down.
         page.resize(1280)
         wait_for(lambda: (cards := page.evaluate(_ROW_POSITIONS)) == cards[:1] * 3 != [], "the wide layout")
         page.resize(360)
         wait_for(lambda: page.evaluate("document.documentElement.scrollWidth") == 360, "the narrow layout")
-        take_screenshots(page, "peer-down")
+        page.assert_legible("peer-down")
 
         with ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             client.request_config_update(None, [(each, urls[each]) for each in "12"])
-        page.wait_for("2 of 2 peers are up")
+        page.wait_for("2 of 2 members are up")
         wait_for(lambda: urls["3"] not in page.text(), "the removed member to disappear")
 
         peers["2"].close()
-        page.wait_for("No leader", "1 of 2 peers are up", "Unavailable", "cannot accept writes")
-        take_screenshots(page, "no-leader")
-
-        # In an encrypted cluster, the members stop responding to a removed peer. That is no cause for alarm.
-        peers["1"].close()
-        outsider = Settings(
-            id="4", peers=settings["1"].peers, router_bind=free_url(), data=DataSettings(tmp_path / "4")
-        )
-        source = source_of(stack.enter_context(build_peer(outsider)))
-        page.wait_for("4 is not a member", "If it was removed, stop it.")
+        page.wait_for("No quorum: 1 of 2 members are up", "Unavailable", "cannot accept writes")
+        page.assert_legible("no-leader")
 
 
 def test_marks_a_replica_that_is_cut_off(tmp_path: Path) -> None:
-    a_port, d_port, www_port = free_ports(3)
-    assert run_command("init", tmp_path, f"a=127.0.0.1:{a_port}", "--spare", f"d=127.0.0.1:{d_port}").returncode == 0
-    www = WebMonitorSettings(host="127.0.0.1", port=www_port)
-    with contextlib.ExitStack() as stack:
-        a, _ = (stack.enter_context(build_peer(load_settings(tmp_path / "cluster.yaml", id=each))) for each in "ad")
-        source = source_of(a)
-        stack.enter_context(serving(www, lambda: source))
-        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
-        page.wait_for("a is the leader", "Read replica", "Cut off from the leader")
+    with SteadyCluster(init(tmp_path, "a").values()) as cluster, page_of(cluster.peers["a"], tmp_path) as page:
+        page.wait_for("Leader: a", "Read replica", "Cut off from the leader")
         wait_for(lambda: page.evaluate("document.querySelector('article.bad h2')?.innerText") == "d", "a red card")
-        take_screenshots(page, "replica-cut-off")
-        assert run_command("keys", "authorize", tmp_path / "keys/d").returncode == 0
+        page.assert_legible("replica-cut-off")
+        authorize_spare(tmp_path)
         wait_for(lambda: "Read replica" in (text := page.text()) and "Cut off" not in text, "the replica to follow")
 
 
@@ -116,24 +188,21 @@ class Constant(StateMachineBase):
 
 def test_marks_diverged_members(tmp_path: Path) -> None:
     settings = cluster_settings(tmp_path, 3)
-    www = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
     with contextlib.ExitStack() as stack:
         peers = [stack.enter_context(build_peer(each, state_machine=Constant)) for each in settings]
-        source = source_of(peers[0])
-        stack.enter_context(serving(www, lambda: source))
-        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
-        page.wait_for("is the leader")
+        page = stack.enter_context(page_of(peers[0], tmp_path))
+        page.wait_for("Leader: ")
         assert "Diverged" not in page.text()
         peers[0].apply(b"x", timeout=WAIT_TIMEOUT_S)
         page.wait_for("Diverged from 3")
-        take_screenshots(page, "diverged")
+        page.assert_legible("diverged")
         transfer = ("member", "transfer", "--url", settings[0].url, "--secret", SECRET.decode(), "3")
         wait_for(lambda: run_command(*transfer).returncode == 0, "3 to lead")
         page.wait_for("Diverged from 1 and 2")
         peers[1].close()
         page.wait_for("Diverged from 1 and 2", "Down for")
         assert (page.text().count("Diverged from 3"), page.text().count("The replicas have diverged")) == (2, 1)
-        take_screenshots(page, "diverged-down")
+        page.assert_legible("diverged-down")
 
 
 class Office(Replicated):
@@ -179,7 +248,7 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
         wait_for(has_charts, "the charts")
         page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
         page.wait_for("Office.emails", "1 ready (the oldest for")
-        take_screenshots(page, "jobs")
+        page.assert_legible("jobs")
         peer._agent.local_copy.fail(_PRIVATE)
         page.wait_for("The replica of a has failed", "Unavailable")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -48,7 +49,7 @@ _PUBLIC_FIELDS: Final = {
     "lastIndex",
     "snapshot",
 }
-#: This policy lets the dashboard load nothing but its own event stream.
+#: This policy lets the dashboard load nothing but the endpoints of its own monitor.
 _CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:"
 )
@@ -99,8 +100,15 @@ def make_app(source: Callable[[], PeerHealth]) -> Starlette:
     )
 
 
+def _read_data(name: str) -> str:
+    return resources.files("zmqraft.server.monitor").joinpath("data", name).read_text(encoding="utf-8")
+
+
 def _dashboard(request: Request) -> Response:
-    page = resources.files("zmqraft.server.monitor").joinpath("data/page.html").read_bytes()
+    """Respond with the page, with its style and scripts inline, so that a deploy cannot mix their versions."""
+    page = _read_data("page.html")
+    page = re.sub(r'<link rel="stylesheet" href="(.+)">', lambda link: f"<style>{_read_data(link[1])}</style>", page)
+    page = re.sub(r'<script src="(.+)">', lambda script: f"<script>{_read_data(script[1])}", page)
     return Response(page, media_type="text/html", headers={"Content-Security-Policy": _CONTENT_SECURITY_POLICY})
 
 
@@ -161,7 +169,8 @@ async def _cluster(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
     while True:
         cluster = await run_in_threadpool(source().probe, TIMEOUT)
         dashboard.update(cluster)
-        yield f"data: {json.dumps(dashboard.to_json())}\n\n"
+        event = dashboard.to_json() | {"ownId": source().peer_id}
+        yield f"data: {json.dumps(event)}\n\n"
         next_probe_at = cluster.probed_at + INTERVAL
         await asyncio.sleep(next_probe_at - time.monotonic())
 

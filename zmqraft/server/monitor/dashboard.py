@@ -7,16 +7,16 @@ application data, error texts, file paths or the addresses of clients.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from zmqraft.protocol.status import SECONDS
 from zmqraft.protocol.url import split_key
-from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding, names
 from zmqraft.server.monitor.object_checks import describe_queues
 from zmqraft.server.monitor.probe import Cluster
+from zmqraft.server.monitor.verdict import confirm, judge
 from zmqraft.utils import PeerResponse
 
 #: Seconds between probes.
@@ -37,6 +37,7 @@ class _Report(NamedTuple):
     unix_time: float
     event: str
     reason: str
+    is_election: bool
 
 
 class Dashboard:
@@ -57,19 +58,8 @@ class Dashboard:
         self.cluster = cluster
         self._leaders |= {peer.id: peer.report.leaders for peer in cluster.zmqraft_peers}
 
-    def previous(self, peer: PeerResponse) -> PeerResponse | None:
-        """Return a peer's response to the previous probe, if it has responded."""
-        return next((old for old in self._previous.reachable if old.id == peer.id), None)
-
-    def rate(self, old: int, new: int) -> float | None:
-        """Return the increase of a counter per second since the previous probe, or None if a restart has reset it."""
-        if old <= new:
-            elapsed = self.cluster.probed_at - self._previous.probed_at
-            return (new - old) / elapsed
-        return None
-
-    def leader_changes(self) -> list[tuple[float, str, str]]:
-        """Return the latest leader changes as (Unix time, event, reason), newest first.
+    def _leader_changes(self) -> list[_Report]:
+        """Return the latest leader changes, newest first.
 
         A leader's own report takes precedence, and is the only source of the reason why it stepped down.
         """
@@ -82,58 +72,79 @@ class Dashboard:
                 is_leader = leader_id == peer_id
                 if leader_id is not None:
                     event = f"{leader_id} became leader in term {term}"
-                    report = _Report(is_second_hand=not is_leader, unix_time=unix_time, event=event, reason=reason)
+                    report = _Report(not is_leader, unix_time, event, reason, is_election=True)
                     if term not in elections or report < elections[term]:
                         elections[term] = report
                 elif was_leader:
                     event = f"{peer_id} stepped down"
-                    step_downs[term] = _Report(is_second_hand=False, unix_time=unix_time, event=event, reason=reason)
+                    step_downs[term] = _Report(
+                        is_second_hand=False, unix_time=unix_time, event=event, reason=reason, is_election=False
+                    )
                 was_leader = is_leader
         reports = [*elections.values(), *step_downs.values()]
-        changes = [(report.unix_time, report.event, report.reason) for report in reports]
-        return sorted(changes, reverse=True)[:_CHANGES_MAX]
+        return sorted(reports, key=lambda report: report.unix_time, reverse=True)[:_CHANGES_MAX]
 
     def to_json(self) -> dict[str, Any]:
         """Return the event for the page. Call this once after each `update`."""
-        findings = run_checks(replace(self.cluster, is_public=True))
-        earlier = self._recent_findings[0]
-        self._recent_findings.append(findings)
+        cluster = self.cluster
+        verdict = judge(replace(cluster, is_public=True))
+        findings = confirm(verdict.findings, earlier=self._recent_findings[0])
+        self._recent_findings.append(verdict.findings)
+        changes = self._leader_changes()
         return {
-            "members": [_member(self.cluster, peer) for peer in self.cluster.peers],
-            "leaders": self.leader_changes(),
+            "verdict": {
+                "state": verdict.state.value,
+                "headline": verdict.headline,
+                "remedy": verdict.remedy,
+                "notes": verdict.notes,
+            },
+            "leaderId": None if cluster.leader is None else cluster.leader.peer.id,
+            "members": [_member(cluster, peer) for peer in cluster.peers],
+            "silentSpares": sorted(cluster.silent_spare_ids),
+            "leaders": [(change.unix_time, change.event, change.reason) for change in changes],
+            # The events in "leaders" that are elections.
+            "elections": [change.event for change in changes if change.is_election],
             "findings": [
                 {"message": each.message, "remedy": each.remedy, "blocksWrites": each.blocks_writes}
                 for each in findings
-                if not each.transient or each in earlier
             ],
-            "jobs": describe_queues(self.cluster),
-            "sample": self._sample(),
+            "jobs": describe_queues(cluster),
+            "sample": {"rate": self._rate(_operation_count), **self._commit_latency()},
         }
 
-    def _sample(self) -> dict[str, float | None]:
-        """Return the throughput and the commit latency since the previous probe.
+    def _response_pairs(self) -> list[tuple[PeerResponse, PeerResponse]]:
+        """Return the previous and the latest response of each peer that has responded to both probes."""
+        previous = {peer.id: peer for peer in self._previous.reachable}
+        return [(previous[peer.id], peer) for peer in self.cluster.reachable if peer.id in previous]
+
+    def _rate(self, counter: Callable[[PeerResponse], int | None]) -> float | None:
+        """Return the increase of a counter per second since the previous probe, or None if no peer can tell.
 
         A member counts only what it has done as leader, so the values of all members are added up.
         """
-        rates = []
+        increases = []
+        for old, new in self._response_pairs():
+            before = counter(old)
+            after = counter(new)
+            # A restart resets the counter.
+            if before is not None and after is not None and before <= after:
+                increases.append(after - before)
+        if not increases:
+            return None
+        return sum(increases) / (self.cluster.probed_at - self._previous.probed_at)
+
+    def _commit_latency(self) -> dict[str, float | None]:
+        """Return the quantiles of the commit latency since the previous probe."""
         # A histogram of the commit latency, with a bucket for each bound in `SECONDS`, and one for larger values.
         commits = [0] * (len(SECONDS) + 1)
-        for new in self.cluster.reachable:
-            if (old := self.previous(new)) is None:
-                continue
-            before = _operation_count(old)
-            after = _operation_count(new)
-            if before is not None and after is not None:
-                rate = self.rate(before, after)
-                if rate is not None:
-                    rates.append(rate)
+        for old, new in self._response_pairs():
             histograms = [peer.report.commit_seconds.counts for peer in (old, new)]
             # With another number of buckets, the counts would stand for other latencies.
             if all(len(counts) == len(commits) for counts in histograms):
                 buckets = zip(commits, *histograms, strict=True)
                 # A restart resets the counts, so a difference can be negative.
                 commits = [total + max(new_count - old_count, 0) for total, old_count, new_count in buckets]
-        return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
+        return {"p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
 
 
 def _operation_count(peer: PeerResponse) -> int | None:
@@ -149,8 +160,11 @@ def _operation_count(peer: PeerResponse) -> int | None:
 
 def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
+    member["lag"] = cluster.lag_of(peer)
     if others := cluster.diverged.get(peer.id):
         member["divergedFrom"] = names(others)
+    if peer.report.admission is not None:
+        member["isJoining"] = True
     if peer in cluster.read_replicas:
         member["isReplica"] = True
         member["isCutOff"] = peer.id in cluster.cut_off_ids

@@ -1,0 +1,112 @@
+// Keeps the event stream open, and says so when it is not. The page never reloads itself: during an outage, a proxy
+// would replace it with an error page, which does not retry.
+"use strict";
+
+// Updates arrive every second. After this long without one, the page no longer vouches for the cluster.
+const STALE_S = 8;
+// A connection that has been silent for this long is replaced. That restarts the probe, so it must outlast a slow one.
+const SILENT_S = 20;
+const RETRY_S = 2;
+// The address of each member's dashboard is looked up this often.
+const LOOKUP_S = 60;
+
+// --- The other peers' dashboards ---
+
+// {url, time} by member id. They are looked up in advance, because nobody can be asked once the page is offline.
+const dashboards = new Map();
+let isLookingUp = false;
+
+const fetchDashboardUrl = async (member) => {
+  const signal = AbortSignal.timeout(STALE_S * 1000);
+  const response = await fetch(`peer?id=${encodeURIComponent(member.id)}`, { signal });
+  const url = new URL((await response.json()).url);
+  // A monitor that listens on all interfaces does not know its own address.
+  if (["0.0.0.0", "[::]"].includes(url.hostname)) url.hostname = new URL(member.url).hostname;
+  return ["http:", "https:"].includes(url.protocol) ? url.href : null;
+};
+
+// One at a time, because a peer without a monitor does not respond, and a browser opens only six connections.
+const lookUpDashboards = async ({ members, ownId }) => {
+  if (isLookingUp) return;
+  isLookingUp = true;
+  const others = members.filter(({ id, isReplica }) => id !== ownId && !isReplica);
+  for (const id of dashboards.keys()) {
+    if (!others.some((member) => member.id === id)) dashboards.delete(id);
+  }
+  for (const member of others.filter(({ status }) => status)) {
+    const known = dashboards.get(member.id);
+    if (known && now() - known.time < LOOKUP_S) continue;
+    const url = await fetchDashboardUrl(member).catch(() => known?.url);
+    dashboards.set(member.id, { url, time: now() });
+  }
+  isLookingUp = false;
+};
+
+const dashboardLinks = () => [...dashboards].filter(([, { url }]) => url).map(([id, { url }]) => {
+  const link = make("a", "", url);
+  link.href = url;
+  return withKey(id, make("li", "", `${id}: `, link));
+});
+
+// --- The event stream ---
+
+let events;
+let connectedAt;
+// When the latest event has arrived, or null before the first one.
+let updatedAt = null;
+// Why the page is offline, or null while it is not.
+let outage = null;
+
+const ago = (seconds) => {
+  const units = [[86400, "day"], [3600, "hour"], [60, "minute"]];
+  const [length, unit] = units.find(([each]) => seconds >= 2 * each) ?? [1, "second"];
+  return new Intl.RelativeTimeFormat("en").format(-Math.max(1, Math.floor(seconds / length)), unit);
+};
+
+const showOffline = (title) => {
+  outage = title;
+  const links = dashboardLinks();
+  const age = isKnown(updatedAt) ? `The figures below are from ${ago(now() - updatedAt)}. ` : "";
+  const summary = links.length ? "Meanwhile, use another peer's dashboard:" : "Meanwhile, run zmqraft status.";
+  announce({ title, remedy: `${age}Reconnecting.`, summary, links, health: "Offline", tone: "bad" });
+  document.querySelector("main").className = "stale";
+  drawCharts();
+};
+
+const onEvent = (message) => {
+  const event = JSON.parse(message.data);
+  const elapsed = now() - updatedAt;
+  const isContinuous = !outage && elapsed >= 0 && elapsed < STALE_S;
+  updatedAt = now();
+  outage = null;
+  document.querySelector("main").className = "";
+  show(event, isContinuous ? elapsed : null);
+  lookUpDashboards(event);
+};
+
+const onError = () => {
+  // Only an HTTP error closes the stream. The browser does not tell its status.
+  const isRefused = events.readyState === EventSource.CLOSED;
+  events.close();
+  showOffline(isRefused ? "This monitor is unavailable, or has too many viewers" : "This peer is not responding");
+};
+
+const connect = () => {
+  events?.close();
+  events = new EventSource("cluster");
+  events.addEventListener("message", onEvent);
+  events.addEventListener("error", onError);
+  connectedAt = now();
+};
+
+// Durations are absolute, so that a clock that is set back does not suspend these checks.
+const checkConnection = () => {
+  const since = (time) => Math.abs(now() - time);
+  const isClosed = events.readyState === EventSource.CLOSED;
+  const silence = Math.min(since(connectedAt), since(updatedAt));
+  if (outage || since(updatedAt ?? connectedAt) > STALE_S) showOffline(outage ?? "This peer is not responding");
+  if (isClosed ? since(connectedAt) > RETRY_S : silence > SILENT_S) connect();
+};
+
+connect();
+setInterval(checkConnection, 500);
