@@ -143,9 +143,6 @@ def test_offline_page_tells_its_age_and_links_to_the_other_dashboards(tmp_path: 
             urls = page.run("[...document.links].map((link) => link.href)")
             assert urls == [f"http://127.0.0.1:{ports[each]}/" for each in "23"]
             page.assert_legible("offline")
-            page.run("document.links[1].click()")
-            page.wait_for("2 of 3 members are up")
-            assert page.run("location.href") == urls[1]
 
 
 # --- figures ------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ def main(path: Path) -> None:
     with tempfile.TemporaryDirectory() as profile, Process(*ZMQRAFT, "demo", "--dashboard") as demo:
         try:
             with open_page(demo.readline().split()[4].rstrip(";"), Path(profile)) as page:
+                page.wait_for("Throughput")
                 page.resize(1280, 700, dark=True)
                 # The demo kills the leader after 20 s, and restarts it 20 s later.
                 time.sleep(32)
