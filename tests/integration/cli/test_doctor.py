@@ -26,6 +26,7 @@ from zmqraft.server import build_peer
 from zmqraft.server.monitor.checks import run_checks
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster, probe_cluster
+from zmqraft.server.monitor.verdict import State, judge
 from zmqraft.utils import PeerResponse, monitor
 
 #: Findings that a busy test machine can cause.
@@ -287,6 +288,15 @@ def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
     assert killed.message.endswith("Last reason: b closed its connection.")
     assert "Stop peers with SIGTERM" in killed.remedy
     assert "If they kept running, check for slow disks" in killed.remedy
+
+
+def test_members_out_of_reach_are_not_called_down(healthy: Cluster) -> None:
+    leader, follower, other = healthy.peers
+    verdict = judge(
+        replace(healthy, peers=[PeerResponse(leader.id, leader.url), follower, PeerResponse("b", other.url)])
+    )
+    assert verdict.headline.endswith(". 1 of 3 members respond to this host.")
+    assert (verdict.state, verdict.is_partial_view, judge(healthy).is_partial_view) == (State.AVAILABLE, True, False)
 
 
 def test_hung_peers_and_non_members(healthy: Cluster) -> None:

@@ -96,6 +96,7 @@ class Dashboard:
                 "state": verdict.state.value,
                 "headline": verdict.headline,
                 "remedy": verdict.remedy,
+                "isPartialView": verdict.is_partial_view,
                 "notes": verdict.notes,
             },
             "leaderId": None if cluster.leader is None else cluster.leader.peer.id,

@@ -29,6 +29,8 @@ class Verdict(NamedTuple):
     headline: str
     #: What to do first, or "" if the cluster is available.
     remedy: str
+    #: Whether the members that have not responded may well be working.
+    is_partial_view: bool
     #: Sentences about the read replicas and the spares.
     notes: list[str]
     #: All findings, most important first. Pass them through `confirm` to drop those that go away by themselves.
@@ -41,7 +43,8 @@ def judge(cluster: Cluster) -> Verdict:
     blocker = next((finding for finding in findings if finding.blocks_writes), None)
     state, headline, remedy = _conclude(cluster, blocker)
     notes = [*filter(None, (cluster.describe_replicas(), cluster.describe_silent_spares()))]
-    return Verdict(state, headline, remedy, notes, findings)
+    is_partial_view = state is State.UNKNOWN or any(finding.kind == "partial view" for finding in findings)
+    return Verdict(state, headline, remedy, is_partial_view, notes, findings)
 
 
 def confirm(findings: Sequence[Finding], earlier: Sequence[Finding]) -> list[Finding]:

@@ -52,7 +52,7 @@ const roleOf = ({ id, status, isReplica, isJoining, isSilentSpare }, verdict) =>
   if (isReplica) return ["Read replica", "plain"];
   if (isJoining) return ["Waiting to join", "warn"];
   if (status) return ROLES[status.state] ?? [status.state, "plain"];
-  if (verdict.state === "unknown") return ["Unknown", "plain"];
+  if (verdict.isPartialView) return ["Unknown", "plain"];
   if (isSilentSpare) return ["Not responding", "warn"];
   const downtime = downtimes.get(id);
   if (!downtime?.seconds) return ["Down", "bad"];
@@ -135,7 +135,7 @@ const show = (event, elapsed) => {
   const [health, tone] = healthOf(event);
   const [title, remedy] = members.length ? [verdict.headline, verdict.remedy] : STARTING;
   announce({ title, remedy, summary: leader ? describeLeader(leader) : "", health, tone });
-  trackDowntimes(members, verdict.state === "unknown" ? null : elapsed);
+  trackDowntimes(members, verdict.isPartialView ? null : elapsed);
   showPeers(event, leader);
   showFindings(event, tone === "good");
   fill("jobs", ...Object.entries(jobs).map(([path, backlog]) => item("", path, backlog)));
