@@ -19,6 +19,6 @@ def test_both_monitors_show_both_peers(tmp_path: Path) -> None:
             cluster.configure(peer_id, webmonitor={"enable": True, "host": "127.0.0.1", "port": port})
         cluster.start()
         with open_page(f"http://127.0.0.1:{ports['1']}", tmp_path / "zmqraft") as page:
-            page.wait_for(" is the leader", "2 of 2 peers are up", cluster.urls["2"])
+            page.wait_for("Leader: ", "2 of 2 members are up", cluster.urls["2"])
         with open_page(f"http://127.0.0.1:{ports['2']}", tmp_path / "zmq-raft") as page:
             page.wait_for("Leader", "Follower", cluster.urls["1"])

@@ -246,7 +246,7 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
                 return bool(page.evaluate(_HAS_CHARTS))
 
         wait_for(has_charts, "the charts")
-        page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
+        page.wait_for("writes/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
         page.wait_for("Office.emails", "1 ready (the oldest for")
         page.assert_legible("jobs")
         peer._agent.local_copy.fail(_PRIVATE)

@@ -16,6 +16,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports, free_url
 from support.docs.browser import CHROMIUM, Page, open_page
 from support.network.nginx import NGINX, reverse_proxy
 from support.network.tcp_proxy import Links
+from zmqraft import Client, Peer, Replicated, command, query
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings, WebMonitorSettings
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor.probe import Cluster
@@ -146,6 +147,42 @@ def test_offline_page_tells_its_age_and_links_to_the_other_dashboards(tmp_path: 
 
 
 # --- figures ------------------------------------------------------------------------------------------------------
+
+
+class Counter(Replicated):
+    def __init__(self) -> None:
+        self.value = 0
+
+    @command
+    def add(self) -> None:
+        self.value += 1
+
+    @query
+    def get(self) -> int:
+        return self.value
+
+
+@pytest.mark.parametrize(("kind", "other"), [("writes", "reads"), ("reads", "writes")])
+def test_writes_and_reads_have_separate_rates(tmp_path: Path, kind: str, other: str) -> None:
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    peers = {"a": free_url()}
+    with (
+        Peer("a", peers, Counter(), data_dir=tmp_path / "a", secret="", www=url, timeout=WAIT_TIMEOUT_S),
+        Client(peers, secret="", timeout=WAIT_TIMEOUT_S) as client,
+        open_page(url, tmp_path / "browser") as page,
+    ):
+        page.wait_for("writes/s", "reads/s")
+
+        def shows_only_this_kind() -> bool:
+            if kind == "writes":
+                client.apply(Counter.add)
+            else:
+                client.query(Counter.get)
+            rates = {unit: value for value, unit in map(str.split, page.texts("#rates > span"))}
+            return rates[f"{kind}/s"] not in ("0", "\N{EN DASH}") and rates[f"{other}/s"] == "0"
+
+        wait_for(shows_only_this_kind, f"the rate of {kind}")
+        page.assert_legible(kind)
 
 
 def test_downtime_excludes_the_time_offline(cluster: SteadyCluster, monitor: Monitor, page: Page) -> None:

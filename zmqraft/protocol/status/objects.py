@@ -171,6 +171,7 @@ class ObjectsStatus(Record):
         ),
         label="command",
     )
+    query_calls: int | None = field("queryCalls", "How many of those calls were queries.", is_optional=True)
     incidents: list[Incident] = field("incidents", "The latest bug, abort and slow call of each command.")
     slow_commands: dict[str, str] = field("slowCommands", "The cause and remedy for each slow command, if known.")
     abandoned_threads: int = field(

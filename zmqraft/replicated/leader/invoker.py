@@ -156,6 +156,8 @@ class Invoker:
         self._limits = limits
         self._now = now
         self._counters: dict[str, _MethodCounters] = {}
+        # The calls in `_counters` that were queries.
+        self._query_count = 0
         # Maps the name of a slow command to the explanation that was logged for it.
         self._causes: dict[str, str] = {}
         # Maps the names of a method and a counter to the time of the counter's last increment, and a description of it.
@@ -168,7 +170,12 @@ class Invoker:
             {"command": name, "kind": kind, "detail": detail, "ageSeconds": self._now() - at}
             for (name, kind), (at, detail) in self._incidents.copy().items()
         ]
-        return {"commands": counters, "slowCommands": self._causes.copy(), "incidents": incidents}
+        return {
+            "commands": counters,
+            "queryCalls": self._query_count,
+            "slowCommands": self._causes.copy(),
+            "incidents": incidents,
+        }
 
     def transact(
         self,
@@ -233,6 +240,7 @@ class Invoker:
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
+        self._query_count += count + 1
         # Call `successor` for its side effect: it frees the values that the last query has decoded. If they were left
         # to the garbage collector, it would free many at once, and hold the GIL meanwhile.
         view.successor()

@@ -110,7 +110,7 @@ class Dashboard:
                 for each in findings
             ],
             "jobs": describe_queues(cluster),
-            "sample": {"rate": self._rate(_operation_count), **self._commit_latency()},
+            "sample": self._throughput() | self._commit_latency(),
         }
 
     def _response_pairs(self) -> list[tuple[PeerResponse, PeerResponse]]:
@@ -133,6 +133,15 @@ class Dashboard:
         if not increases:
             return None
         return sum(increases) / (self.cluster.probed_at - self._previous.probed_at)
+
+    def _throughput(self) -> dict[str, float | None]:
+        """Return the total rate, and its split into writes and reads if the leader tells them apart."""
+        rate = self._rate(_operation_count)
+        reads = self._rate(_query_count)
+        leader = self.cluster.leader
+        if rate is None or reads is None or (leader is not None and _query_count(leader.peer) is None):
+            return {"rate": rate, "writes": None, "reads": None}
+        return {"rate": rate, "writes": max(rate - reads, 0), "reads": reads}
 
     def _commit_latency(self) -> dict[str, float | None]:
         """Return the quantiles of the commit latency since the previous probe."""
@@ -157,6 +166,11 @@ def _operation_count(peer: PeerResponse) -> int | None:
         # The commit index would be too low here: one entry holds many commands, and queries write no entries.
         return sum(each.calls for each in objects.commands.values())
     return peer.log.commit_index if peer.log and peer.log.is_leader else None
+
+
+def _query_count(peer: PeerResponse) -> int | None:
+    objects = peer.report.objects
+    return None if objects is None else objects.query_calls
 
 
 def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:

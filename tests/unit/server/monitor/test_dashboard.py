@@ -8,7 +8,7 @@ import pytest
 
 from zmqraft.client import ClusterInfo, LogInfo
 from zmqraft.protocol.status import SECONDS
-from zmqraft.server.monitor import dashboard
+from zmqraft.server.monitor import verdict
 from zmqraft.server.monitor.dashboard import Dashboard
 from zmqraft.server.monitor.findings import Finding
 from zmqraft.server.monitor.probe import Cluster
@@ -19,7 +19,7 @@ from zmqraft.utils import PeerResponse
 def findings(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
     """What the checks find."""
     found: list[Finding] = []
-    monkeypatch.setattr(dashboard, "run_checks", lambda _: found)
+    monkeypatch.setattr(verdict, "run_checks", lambda _: found)
     return found
 
 
@@ -53,6 +53,17 @@ def test_counts_calls_across_failover_and_restart() -> None:
     ]
     rates = [poll(board, 2 * number, a=a, b=b)["sample"]["rate"] for number, (a, b) in enumerate(rounds)]
     assert rates == [None, 100, 40, 50, None, None]
+
+
+@pytest.mark.parametrize(("leader_id", "expected"), [("new", (70, 30)), ("old", (None, None))])
+def test_splits_the_rate_only_if_the_leader_counts_its_queries(leader_id: str, expected: object) -> None:
+    board = Dashboard()
+    for now in (0, 1):
+        members = {"new": member("Follower", 1, 0), "old": member("Follower", 1, 0)}
+        members[leader_id] = member("Leader", 1, 50 * now)
+        members["new"]["status"]["objects"]["queryCalls"] = 30 * now if leader_id == "new" else 0
+        sample = poll(board, now, **members)["sample"]
+    assert (sample["rate"], (sample["writes"], sample["reads"])) == (100, expected)
 
 
 def test_counts_entries_of_leader_without_objects() -> None:
