@@ -66,7 +66,8 @@ class Backlog(enum.Enum):
     WAITS = "calls that wait for a queue", "Run fewer idle consumers"
     SCHEDULED_READS = (
         "reads that wait for their turn",
-        "Keep fewer reads and watches in flight, or give each application its own encryption key",
+        "Keep fewer reads and watches in flight, as by sharing one watch of a wider prefix, or give each application "
+        "its own encryption key",
     )
 
     def __init__(self, requests: str, remedy: str) -> None:

@@ -292,11 +292,12 @@ def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
 
 def test_members_out_of_reach_are_not_called_down(healthy: Cluster) -> None:
     leader, follower, other = healthy.peers
-    verdict = judge(
-        replace(healthy, peers=[PeerResponse(leader.id, leader.url), follower, PeerResponse("b", other.url)])
-    )
-    assert verdict.headline.endswith(". 1 of 3 members respond to this host.")
-    assert (verdict.state, verdict.is_partial_view, judge(healthy).is_partial_view) == (State.AVAILABLE, True, False)
+    follower = replace(follower, status={**follower.status, "leaderId": "leader", "contactSeconds": 0.1})
+    for count, third in ((2, other), (1, PeerResponse("b", other.url))):
+        verdict = judge(replace(healthy, peers=[PeerResponse(leader.id, leader.url), follower, third]))
+        assert verdict.headline == f"Leader: leader. {count} of 3 members respond to this host."
+        assert (verdict.state, verdict.is_partial_view) == (State.AVAILABLE, True)
+    assert not judge(healthy).is_partial_view
 
 
 def test_hung_peers_and_non_members(healthy: Cluster) -> None:

@@ -157,3 +157,24 @@ def test_cluster_is_down_only_if_the_unseen_members_are_no_quorum(failures, stat
         peers.append(PeerResponse(peer_id, f"tcp://{peer_id}:1", error="no response", problem=problem))
     verdict = judge(Cluster(peers, {peer.id: peer.url for peer in peers}))
     assert (verdict.state, verdict.findings[0].kind, verdict.findings[0].blocks_writes) == (state, "no quorum", True)
+
+
+def test_refused_key_does_not_hide_a_certain_outage(hosts: Hosts) -> None:
+    hosts.start("a")
+    (own,) = source_of(hosts.peers["a"]).probe(2.0).up
+    peers = [replace(own, status={**own.status, "admission": None})]
+    for peer_id, failure in zip("bcde", [Failure.KEY_REFUSED, *[Failure.REFUSED] * 3], strict=True):
+        problem = Problem("no response")
+        problem.failure, problem.symptom, problem.remedy = failure, "fails", "fix it"
+        peers.append(PeerResponse(peer_id, f"tcp://{peer_id}:1", error="no response", problem=problem))
+    verdict = judge(Cluster(peers, {peer.id: peer.url for peer in peers}))
+    assert (verdict.state, verdict.headline) == (State.UNAVAILABLE, "No quorum: 1 of 5 members are up.")
+
+
+def test_one_silent_address_says_nothing_about_the_cluster() -> None:
+    url = f"127.0.0.1:{free_ports(1)[0]}"
+    status, diagnosis = run_command("status", "-u", url), run_command("doctor", "-u", url)
+    assert (status.returncode, diagnosis.returncode) == (1, 3)
+    for output in (status.stderr.decode(), diagnosis.stdout.decode()):
+        assert "No peer responds at the given address, so the cluster's state is unknown." in output
+        assert "data recover" not in output

@@ -50,11 +50,11 @@ def _is_recent(contact_age_s: float | None) -> bool:
 
 
 def known_leader_id(cluster: Cluster) -> str | None:
-    """Return the leader that has responded, or else one from which a member has just heard."""
+    """Return the leader that has responded, or else a silent member that another one has just heard from as leader."""
     if cluster.leader is not None:
         return cluster.leader.peer.id
-    reports = [peer.report for peer in cluster.up]
-    return next((each.leader_id for each in reports if each.leader_id and _is_recent(each.contact_seconds)), None)
+    heard_ids = {peer.report.leader_id for peer in cluster.up if _is_recent(peer.report.contact_seconds)}
+    return next((peer.id for peer in _silent_members(cluster) if peer.id in heard_ids), None)
 
 
 def _silent_members(cluster: Cluster) -> list[PeerResponse]:
@@ -68,6 +68,8 @@ def refusing_members(cluster: Cluster) -> list[PeerResponse]:
         return []
     silent = _silent_members(cluster)
     if cluster.up or _repairing_ids(cluster):
+        if len(cluster.members) - sum(peer.failure in _DOWN for peer in silent) < cluster.quorum:
+            return []
         # The peer that accepts the key may have missed its removal.
         return [peer for peer in silent if peer.failure is Failure.KEY_REFUSED]
     return [peer for peer in silent if peer.failure not in _NO_CONNECTION]
@@ -101,7 +103,8 @@ def quorum(cluster: Cluster) -> Iterator[Finding]:
     has_leader = any(_is_recent(age) for age in contacts)
     is_partial_view = False
     if missing and has_leader:
-        is_partial_view = up < cluster.quorum or out_of_reach(cluster).issuperset(missing)
+        is_leader_silent = known_leader_id(cluster) in missing
+        is_partial_view = up < cluster.quorum or is_leader_silent or out_of_reach(cluster).issuperset(missing)
     if is_partial_view:
         yield Finding(
             "partial view",
@@ -119,23 +122,9 @@ def quorum(cluster: Cluster) -> Iterator[Finding]:
             f"Restart {names(down)} with the existing data." if down else f"Wait for the repair of {names(repairing)}.",
             blocks_writes=up < cluster.quorum,
         )
-    elif unseen := unseen_quorum(cluster):
-        yield Finding(
-            "no quorum",
-            tuple(missing),
-            f"This host cannot reach a quorum: {up} of {count} members available, {cluster.quorum} required.",
-            "The cluster may work without this host, so first run zmqraft doctor on another one. If it agrees, restart "
-            f"{names(unseen)} with the existing data. {_LAST_RESORT}",
-            blocks_writes=True,
-        )
     elif missing and up < cluster.quorum:
-        yield Finding(
-            "no quorum",
-            tuple(missing),
-            f"The cluster cannot accept writes: {up} of {count} members available, {cluster.quorum} required.",
-            _RESOLVE_SPLIT if is_split else f"Restart {names(missing)} with the existing data. {_LAST_RESORT}",
-            blocks_writes=True,
-        )
+        message, remedy = _explain_quorum_loss(cluster, missing, is_split=is_split)
+        yield Finding("no quorum", tuple(missing), message, remedy, blocks_writes=True)
     elif missing and up == cluster.quorum:
         restart = f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory."
         yield Finding(
@@ -151,6 +140,24 @@ def quorum(cluster: Cluster) -> Iterator[Finding]:
             "A cluster of two members cannot tolerate any failure.",
             f"Start a third peer, then run: zmqraft member add {cluster.option} HOST:PORT",
         )
+
+
+def _explain_quorum_loss(cluster: Cluster, missing: list[str], *, is_split: bool) -> tuple[str, str]:
+    """Return the message and the remedy for a probe that has found fewer members than a quorum."""
+    if not cluster.knows_members:
+        return (
+            f"No peer responds at {names(missing)}, so the other members are unknown.",
+            "Check the address, or pass the configuration file with -c, so that all members are asked.",
+        )
+    count = f"{cluster.voter_count} of {len(cluster.members)} members available, {cluster.quorum} required"
+    if unseen := unseen_quorum(cluster):
+        return (
+            f"This host cannot reach a quorum: {count}.",
+            "The cluster may work without this host, so first run zmqraft doctor on another one. If it agrees, restart "
+            f"{names(unseen)} with the existing data. {_LAST_RESORT}",
+        )
+    restart = f"Restart {names(missing)} with the existing data. {_LAST_RESORT}"
+    return f"The cluster cannot accept writes: {count}.", _RESOLVE_SPLIT if is_split else restart
 
 
 def admission(cluster: Cluster) -> Iterator[Finding]:
@@ -229,7 +236,7 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Admission
 def leader(cluster: Cluster) -> Iterator[Finding]:
     """Report a cluster that has a quorum, but no leader."""
     has_quorum = cluster.voter_count >= cluster.quorum
-    if cluster.leader is None and has_quorum and not out_of_reach(cluster):
+    if known_leader_id(cluster) is None and has_quorum and not out_of_reach(cluster):
         changes = [change for peer in cluster.zmqraft_peers for change in peer.report.leaders]
         reason = "reason unknown"
         if changes:

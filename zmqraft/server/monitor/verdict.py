@@ -69,6 +69,12 @@ def _conclude(cluster: Cluster, blocker: Finding | None) -> tuple[State, str, st
         return State.UNKNOWN, headline, "Run zmqraft doctor on a member's host, or open a member's dashboard."
     if blocker is None:
         return State.UNKNOWN, f"No leader has responded. {count} are up.", "Try again, or check from another host."
+    if not cluster.knows_members and not cluster.up:
+        return (
+            State.UNKNOWN,
+            "No peer responds at the given address, so the cluster's state is unknown.",
+            blocker.remedy,
+        )
     state = State.UNKNOWN if availability.unseen_quorum(cluster) else State.UNAVAILABLE
     if cluster.voter_count >= cluster.quorum:
         return state, f"No leader: {count} are up.", blocker.remedy

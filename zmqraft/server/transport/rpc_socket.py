@@ -284,7 +284,8 @@ class ListedPeerLink(ZmqRpcSocket):
             address, _ = split_key(self.url)
             logger.warning(
                 "the peer at %s does not accept the key of this process, %s, as that of a member. List this peer in "
-                "the members' configuration files, or run zmqraft member add",
+                "the members' configuration files, or run zmqraft member add. If it was removed, only that command "
+                "adds it again",
                 address,
                 self._keys.public,
             )

@@ -22,6 +22,9 @@ const fetchDashboardUrl = async (member) => {
   const url = new URL((await response.json()).url);
   // A monitor that listens on all interfaces does not know its own address.
   if (["0.0.0.0", "[::]"].includes(url.hostname)) url.hostname = new URL(member.url).hostname;
+  // On another host's loopback interface, the link would lead to the viewer's own machine.
+  const isLoopback = (host) => /^(127\.|localhost$|\[::1\]$)/.test(host);
+  if (isLoopback(url.hostname) && !isLoopback(new URL(member.url).hostname)) return null;
   return ["http:", "https:"].includes(url.protocol) ? url.href : null;
 };
 
