@@ -58,7 +58,7 @@ class Reason(NamedTuple):
     error: type[Exception]
 
 
-# troubleshooting.md, "Disk full" and "The quota is full".
+# recovery.md, "Disk full", and troubleshooting.md, "The quota is full".
 DISK_FULL = Reason("the disk is full", DiskFullError)
 QUOTA_FULL = Reason("the quota is full", QuotaExceededError)
 # deploys.md, "Upgrades": code only ever sees data of its own version.

@@ -94,7 +94,16 @@ def reset_time_command(cluster: ClusterAddress) -> None:
     """Set the cluster time back after wrong clocks advanced it.
 
     Correct the clocks first: nothing is changed unless a majority of the members and this host agree on the time.
-    Pending timers keep their remaining delays. Times that commands have stored do not change. Requires the admin role.
+    Requires the admin role.
+
+    Pending timers, idempotency keys and the expiring keys of a KeyValue keep their remaining time. So if a timer was
+    set before the clocks jumped a day ahead, it still fires a day early. Locks and leases are not affected.
+
+    Timestamps that commands have stored stay wrong, and so do those in the history. So select a restore point by
+    revision instead of by time.
+
+    Timers that have fired early are not undone. 'zmqraft history' shows what they changed, if the history reaches back
+    that far.
     """
     with Client(cluster.urls, timeout=cluster.timeout, **cluster.client_options) as client:
         reset_time(client)

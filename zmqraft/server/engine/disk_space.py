@@ -63,7 +63,7 @@ _SAMPLE_COUNT_MIN = 1000
 FULL_DISK_REMEDY = (
     "Enlarge the disk, or delete unrelated files. A lower data.compact.keepBytes does not help a follower that is "
     "catching up. You can resync such a follower instead, but ONLY while the other members have a leader without it "
-    '(docs/troubleshooting.md, "Resyncing a peer").'
+    '(docs/recovery.md, "Resyncing a peer").'
 )
 
 

@@ -1,6 +1,6 @@
 """Damage every sector and every file of a small data directory: nothing that was acknowledged is lost silently.
 
-The exceptions are those of docs/concepts.md, "Fault model". ``-s`` prints the outcomes.
+The exceptions are those of docs/recovery.md, "Fault model". ``-s`` prints the outcomes.
 """
 
 from __future__ import annotations
