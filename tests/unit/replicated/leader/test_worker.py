@@ -306,7 +306,7 @@ def test_blocked_thread_does_not_freeze_a_traced_process() -> None:
     subprocess.run([sys.executable, "-c", TRACED_PROGRAM], check=True, timeout=TIMEOUT)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="CPython 3.11 freezes, as docs/troubleshooting.md says")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="CPython 3.11 freezes, as docs/process.md says")
 def test_partial_read_does_not_freeze_a_traced_process(tmp_path: Path) -> None:
     done = run_program("traced_partial_read", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
