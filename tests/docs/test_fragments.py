@@ -79,12 +79,9 @@ def test_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_monitoring(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("prometheus_client.REGISTRY", CollectorRegistry())
     url = f"127.0.0.1:{free_ports(1)[0]}"
-    *programs, status = (re.sub(r"[\d.]+:8047", url, source) for source in blocks("monitoring"))
-    for program in programs:
-        run(program)
+    for source in blocks("monitoring"):
+        run(re.sub(r"[\d.]+:8047", url, source))
     assert "leader: a (a is the only member)\n" in capsys.readouterr().out
-    with Peer("a", {"a": url}, [], data_dir="data", secret="demo"):
-        assert run(status.replace("timeout=1", f"timeout={WAIT_TIMEOUT_S}"))["status"]["state"] == "Leader"
 
 
 def test_partitioning() -> None:

@@ -153,5 +153,5 @@ def test_supervisors_allow_a_long_startup() -> None:
     stateful_set = next(resource for resource in resources if resource["kind"] == "StatefulSet")
     probe = stateful_set["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
     assert probe["periodSeconds"] * probe["failureThreshold"] >= 3600
-    for path in (EXAMPLE / "tickets.service", EXAMPLE.parents[1] / "docs" / "monitoring.md"):
+    for path in (EXAMPLE / "tickets.service", EXAMPLE.parents[1] / "docs" / "deployment.md"):
         assert {"Type=exec", "TimeoutStartSec=infinity"} & {*path.read_text(encoding="utf-8").splitlines()}, path
