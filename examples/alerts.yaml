@@ -1,4 +1,4 @@
-# Prometheus alerting rules; list this file under rule_files. docs/monitoring.md describes the metrics.
+# Prometheus alerting rules; list this file under rule_files. docs/metrics.md describes the metrics.
 groups:
   - name: zmqraft
     rules:

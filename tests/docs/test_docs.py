@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import functools
-import json
 import re
-from collections.abc import Iterator
-from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 
 import pytest
 
+from support.docs import generate
 from support.docs.markdown import prose_of
-from zmqraft.config.settings import DataSettings, Settings
-from zmqraft.config.validation import camel_case
 from zmqraft.protocol import FramesProtocol, Protocols
 
 pytestmark = pytest.mark.quick
@@ -107,26 +103,7 @@ def test_limits_table_is_complete() -> None:
     assert documented == set(re.findall(r'"(flood|(?:oversized|refused|too many) [a-z ]+)"', source))
 
 
-def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the name of each setting in a configuration file, with its default, or MISSING if it has none."""
-    for field in fields(settings):
-        name = {"router_bind": "router.bind"}.get(field.name) or prefix + camel_case(field.name)
-        default = field.default if field.default_factory is MISSING else field.default_factory()
-        if field.name == "data":
-            yield from defaults(DataSettings, "data.")
-        elif is_dataclass(default):
-            yield from defaults(type(default), f"{name}.")
-        elif "duration" in field.metadata:
-            yield name, default * 1000  # type: ignore[operator]
-        elif field.name != "peer_id":
-            yield name, default.decode() if isinstance(default, bytes) else [] if default == () else default
-
-
-def test_settings_table_is_complete() -> None:
-    table = {}
-    text = section("configuration", "## Settings")
-    for names, default in re.findall(r"^\| (`[a-z].*?) \| (.*?) ?\|", text, re.MULTILINE):
-        first, *others = re.findall(r"`([^`]+)`", names)
-        for name in (first, *(first.rpartition(".")[0] + other for other in others)):
-            table[name] = json.loads(default.strip("`")) if default else MISSING
-    assert table == dict(defaults(Settings))
+@pytest.mark.parametrize("page", generate.PAGES)
+def test_generated_tables_are_current(page: str) -> None:
+    committed = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    assert committed == generate.generated(page), f"docs/{page} is out of date; run {generate.COMMAND}"

@@ -94,6 +94,14 @@ def test_partitioning() -> None:
         assert [*store.items().values()] == ["red"]
 
 
+def test_status_request() -> None:
+    url = f"127.0.0.1:{free_ports(1)[0]}"
+    (source,) = blocks("status")
+    source = source.replace("127.0.0.1:8047", url).replace("timeout=1", f"timeout={WAIT_TIMEOUT_S}")
+    with Peer("a", {"a": url}, [], data_dir="data", secret="demo"):
+        assert run(source)["status"]["state"] == "Leader"
+
+
 def test_constructors_with_keys() -> None:
     assert run_command("init", ".", f"127.0.0.1:{free_ports(1)[0]}").returncode == 0
     for name in ("web", "worker"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ import pytest
 from support.command import replace_ports
 from support.docs.markdown import blocks_of
 from support.process import NEW_CLUSTER_WARNING, pytest_command, run_process
-from zmqraft import ObjectLimits
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -63,9 +61,3 @@ def test_code_block(number: int, tmp_path: Path) -> None:
 def test_web_application(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(WEB_APP[0], encoding="utf-8")
     check(*WEB_TESTS, tmp_path)
-
-
-def test_limits_table_is_complete() -> None:
-    rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+)( s| MiB|) \|", read("limits"), re.MULTILINE)
-    table = {name: float(value.replace(",", "")) * (2**20 if unit == " MiB" else 1) for name, value, unit in rows}
-    assert table == asdict(ObjectLimits())

@@ -1,4 +1,4 @@
-"""The hooks for forks and the exit, and the table of side effects in docs/configuration.md."""
+"""The hooks for forks and the exit, and the table of side effects in docs/process.md."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_side_effects_are_documented() -> None:
     """If this fails, update the table as well as `EFFECTS`. The command line owns its process, so it is exempt."""
     root = Path(zmqraft.__file__).parent
     sources = {path: path.read_text("utf-8") for path in root.rglob("*.py") if not path.is_relative_to(root / "cli")}
-    guide = (Path(__file__).parents[2] / "docs/configuration.md").read_text("utf-8")
+    guide = (Path(__file__).parents[2] / "docs/process.md").read_text("utf-8")
     for row, (calls, modules) in EFFECTS.items():
         assert f"\n| {row} |" in guide
         callers = [path.stem for path, source in sources.items() if any(call in source for call in calls)]

@@ -58,10 +58,11 @@ class PeerAddress(Section):
     """An item in the ``peers`` or ``spares`` setting.
 
     Attributes:
-        id: The peer id.
-        url: The ROUTER socket URL.
-        pub: The broadcast socket URL.
-        www: The web monitor URL.
+        id: The peer's ID.
+        url: The URL of its ROUTER socket, to which peers and clients connect. With keys, it ends with the peer's public
+            key.
+        pub: The URL of its broadcast socket, to which subscribers connect.
+        www: The URL of its monitor.
         plain: An additional plaintext URL for clients and peers without keys. Only valid in a cluster with keys.
     """
 

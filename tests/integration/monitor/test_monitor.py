@@ -90,7 +90,7 @@ def test_leader_and_follower_metrics() -> None:
 
 
 def test_every_metric_is_documented(tmp_path: Path) -> None:
-    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/metrics.md").read_text(encoding="utf-8")
     with zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, Purse(), data_dir=tmp_path, secret="") as peer:
         names = {family.name for family in PeerCollector(peer).collect()}
     documented = {
@@ -421,10 +421,10 @@ def test_alerts_fire() -> None:
 @pytest.mark.parametrize("name", ["alerts.yaml", "dashboard.json"])
 def test_queries_use_existing_metrics(name: str) -> None:
     """`test_every_metric_is_documented` checks that the documentation lists exactly those that exist."""
-    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/metrics.md").read_text(encoding="utf-8")
     documented = set()
-    for metric, meaning in re.findall(r"^\| `(zmqraft_\w+)` \| (.*)", text, re.MULTILINE):
-        suffixes = ("_bucket", "_count", "_sum") if meaning.startswith("Histogram") else ("",)
+    for metric, kind in re.findall(r"^\| `(zmqraft_\w+)` \| (\w+)", text, re.MULTILINE):
+        suffixes = ("_bucket", "_count", "_sum") if kind == "histogram" else ("",)
         documented |= {metric + suffix for suffix in suffixes}
     used = set(re.findall(r"zmqraft_\w+", (ROOT / "examples" / name).read_text(encoding="utf-8")))
     assert used

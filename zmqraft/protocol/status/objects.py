@@ -51,7 +51,7 @@ class Calls(Record):
     slow: int = field("slow", "Number of calls that took at least 10 ms.", Metric(COUNTER, "slow_commands"))
     seconds: float = field(
         "seconds",
-        "Time spent in the calls. Commands run one at a time, so their total rate cannot exceed 1.",
+        "Time spent in a command or query. Commands run one at a time, so their total rate cannot exceed 1.",
         Metric(COUNTER, "command_seconds"),
     )
 
@@ -140,7 +140,12 @@ class ObjectsStatus(Record):
     waiting_migrations: dict[str, list[str]] = field(
         "waitingMigrations",
         "For each object whose upgrade waits, the members that lack the new code.",
-        Metric(GAUGE, "migrations_waiting", "Number of objects whose upgrade waits for other members.", value=len),
+        Metric(
+            GAUGE,
+            "migrations_waiting",
+            "Number of objects whose upgrade to this peer's code waits for other members.",
+            value=len,
+        ),
     )
     outdated: list[str] = field(
         "outdated",

@@ -48,7 +48,7 @@ class Follower(Record):
     )
     round_trip_seconds: float | None = field(
         "roundTripSeconds",
-        "Recent round-trip time, including the follower's sync.",
+        "Recent round-trip time to the follower, including its sync.",
         Metric(GAUGE, "follower_round_trip_seconds"),
     )
     has_lost_data: bool = field("hasLostData", "Whether the follower lacks entries that it has acknowledged.")
@@ -233,7 +233,8 @@ class PeerStatus(Record):
     )
     compaction_failing: bool = field(
         "compactionFailing",
-        "Whether log compaction keeps failing or can never run, as when `snapshot()` raises an exception.",
+        "Whether log compaction keeps failing or can never run, as when `snapshot()` raises an exception. That needs "
+        "an operator. A wait that ends by itself does not count.",
         Metric(GAUGE, "compaction_failing"),
     )
     lagging_readers: dict[str, str] = field(
