@@ -1,4 +1,4 @@
-"""The examples of docs/deploys.md, deployed to three processes under load."""
+"""The examples of docs/deploys.md and docs/upgrades.md, deployed to three processes under load."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from support.command import WAIT_TIMEOUT_S, free_url
 from support.docs.markdown import code_of
 from support.process import NEW_CLUSTER_WARNING, PYTHON, program_text, run_process
 
-PAGE = (Path(__file__).parents[2] / "docs/deploys.md").read_text(encoding="utf-8")
-PROGRAM, UPGRADE, EXPAND, SWITCH, CONTRACT = code_of(PAGE, "python")
+DOCS = Path(__file__).parents[2] / "docs"
+PROGRAM, EXPAND, SWITCH, CONTRACT = code_of((DOCS / "deploys.md").read_text(encoding="utf-8"), "python")
+UPGRADE, _ = code_of((DOCS / "upgrades.md").read_text(encoding="utf-8"), "python")  # test_objects.py runs the other.
 BROKEN = UPGRADE.replace("self.charges.migrate(convert)", "pass")
 
 

@@ -1,4 +1,4 @@
-"""The code blocks in docs/objects.md print the documented output."""
+"""The code blocks in docs/objects.md and docs/upgrades.md print the documented output."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return programs
 
 
-LOCAL_START, QUICK_START, *OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")
-PROGRAMS = [LOCAL_START, *OBJECTS]
+*OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")
+_, UPGRADE_TEST = blocks("upgrades")  # test_deploys.py runs the first block.
+PROGRAMS = [*OBJECTS, UPGRADE_TEST]
 
 
 def check(source: str, output: str, directory: Path) -> None:
@@ -45,12 +46,6 @@ def check(source: str, output: str, directory: Path) -> None:
     assert output
     result = run_process(*command, cwd=directory)
     assert (re.sub("  +", "  ", result.stdout), NEW_CLUSTER_WARNING.sub("", result.stderr)) == (output, "")
-
-
-def test_quick_start_matches_counter_example() -> None:
-    """`test_recipes.py` runs it."""
-    example = (ROOT / "examples/counter.py").read_text(encoding="utf-8")
-    assert (re.sub(r"^#.*\n|  #.*", "", example), "") == QUICK_START
 
 
 @pytest.mark.parametrize("number", range(len(PROGRAMS)))

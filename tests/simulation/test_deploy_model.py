@@ -61,15 +61,15 @@ class Reason(NamedTuple):
 # recovery.md, "Disk full", and troubleshooting.md, "The quota is full".
 DISK_FULL = Reason("the disk is full", DiskFullError)
 QUOTA_FULL = Reason("the quota is full", QuotaExceededError)
-# deploys.md, "Upgrades": code only ever sees data of its own version.
+# upgrades.md, "What your application sees during an upgrade": code only ever sees data of its own version.
 OLD_VERSION = Reason("the code is older than the data", SchemaError)
-# deploys.md, "Rollback": if `upgrade()` fails, the new code fails its calls.
+# upgrades.md, "An upgrade waits or fails": if `upgrade()` fails, the new code fails its calls.
 FAILED_UPGRADE = Reason("the upgrade has failed", SchemaError)
 # deploys.md, "Compatible deploys": the leader's code decides what a command does.
 MISSING_COMMAND = Reason("the leader lacks the command", SchemaError)
 # deploys.md, "Rollback": values of new classes raise `DecodeError` until the new code is back.
 MISSING_CLASS = Reason("the code lacks the class", DecodeError)
-# limits.md, "Read-only values": `KeyValue` hands out read-only values.
+# values.md, "Read-only values": `KeyValue` hands out read-only values.
 READ_ONLY = Reason("the value is read-only", TypeError)
 # `JobQueue.take` in the API reference.
 NO_JOB = Reason("no job is ready", IndexError)
@@ -289,7 +289,7 @@ class Run:
 
     def mismatch(self, path: str) -> Reason | None:
         """Return why the leader does not run a call of the current caller at all."""
-        # jobs.md, deploys.md: a worker with old code finishes its job.
+        # jobs.md, upgrades.md: a worker with old code finishes its job.
         if self.caller.version < self.release.version and path != "jobs.done":
             return OLD_VERSION
         if "." in path and not self.release.has_recipes:
@@ -759,7 +759,7 @@ class Run:
         self.switch_to(release, "upgrade")
 
     def must_fail(self, release: Release) -> bool:
-        """deploys.md, "Upgrades": an upgrade fails if it raises, or leaves data that the code lacks."""
+        """upgrades.md, "Converting the data": an upgrade fails if it raises, or leaves data that the code lacks."""
         has_gifts = any(is_gift(job.value) for job in self.jobs.values())
         return release.has_bug or not release.has_recipes or (has_gifts and not release.has_gift)
 
@@ -851,7 +851,7 @@ class Run:
         self.events["timer fired"] += 1
         assert timestamp >= START_US / 1e6 + timer.due_at
         assert order == seen_by(self.release, timer.order)
-        # limits.md, "Timers and expiry": later timers run before one that waits for other code, as `remind` may.
+        # values.md, "Order of timers": later timers run before one that waits for other code, as `remind` may.
         if timer.order is not None:
             assert revision > self.last_timer_revision
             self.last_timer_revision = revision

@@ -252,6 +252,9 @@ class MemoryPeer(_MemoryPeerBase, Peer):
                 peer.pass_time(601)
                 assert "A1" not in office.seats
 
+    With freezegun, pass ``ignore=["zmqraft"]`` to ``freeze_time()``. Otherwise, calls hang instead of timing out, and
+    locks are lost. The ``time-machine`` package needs no such setting.
+
     Args:
         objects: The objects to replicate: one, an iterable, or a mapping from name to object. Objects of a peer that
             is closed or was never started move to the new peer, and return to their initial state.

@@ -9,6 +9,10 @@ deploy, it *sets the job aside*: the job keeps its attempts, and waits in a sepa
 A job that kills its process also fails the other jobs in that process, and they would meet again in every retry. So a
 job that has lost its worker and has one attempt left is a *suspect*, and only one suspect runs at a time. Suspects
 wait in a line, and only the first one can be ready or running. It stays first until its attempt ends or is set aside.
+A suspect that was set aside is tried again once no other job waits for a turn.
+
+A job that only hangs is no suspect. To tell a hang from a crash, the attempt before the last one outlasts its timeout
+until the worker renews or loses its lease. That takes less than half of the ttl if the worker is alive.
 """
 
 from __future__ import annotations

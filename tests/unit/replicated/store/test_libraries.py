@@ -1,4 +1,4 @@
-"""Values from attribute reads in other libraries, and the differences that docs/limits.md lists."""
+"""Values from attribute reads in other libraries, and the differences that docs/values.md lists."""
 
 from __future__ import annotations
 
