@@ -91,7 +91,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The state machine of peer {{ $labels.peer }} has returned other results than another member's.
-          remedy: Run zmqraft doctor, and follow "Replicas have diverged" in docs/troubleshooting.md.
+          remedy: Run zmqraft doctor, and follow "Replicas have diverged" in docs/log-deploys.md.
 
       - alert: ZmqraftReplicaFailed
         expr: increase(zmqraft_replica_failures_total[1h]) > 0 or zmqraft_replica_healthy == 0

@@ -99,7 +99,7 @@ def test_interrupted_deliver_keeps_its_events(
 
 def test_script(cluster: LocalCluster) -> None:
     exec(block('print("committed")'), {})
-    assert logged(cluster) == [b"tea"]
+    assert logged(cluster) == [b"tea", b"milk", b"sugar"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

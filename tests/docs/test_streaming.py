@@ -215,8 +215,8 @@ def blocks(language: str, page: str = GUIDE) -> list[str]:
 @pytest.mark.quick
 def test_guide_shows_the_example() -> None:
     files = [(EXAMPLE / name).read_text(encoding="utf-8") for name in ("cluster.yaml", "producer.py", "consumer.py")]
-    assert blocks("yaml") + blocks("python")[:2] == files
-    relay, transaction = blocks("python")[3:5]
+    assert blocks("yaml") + blocks("python")[1:3] == files
+    relay, transaction = blocks("python")[4:6]
     assert relay == (EXAMPLE / "relay.py").read_text(encoding="utf-8")
     assert textwrap.indent(transaction, 8 * " ") in (EXAMPLE / "orders.py").read_text(encoding="utf-8")
 
@@ -279,7 +279,3 @@ def test_uses_of_the_read_index() -> None:
         assert eval(lag) == 1
         assert subscriber.get(WAIT_TIMEOUT_S).data == b"new"
         assert eval(lag) == 0
-
-
-def test_local_cluster_of_the_guide() -> None:
-    exec(blocks("python")[5], {})

@@ -1,4 +1,4 @@
-"""The alarm and the remedy of docs/troubleshooting.md, "Replicas have diverged", on real processes with keys."""
+"""The alarm and the remedy of docs/log-deploys.md, "Replicas have diverged", on real processes with keys."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient
 
 ROOT = Path(__file__).parents[3]
-_GUIDE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
-_PROCEDURE = _GUIDE.partition("### Replicas have diverged")[2].partition("\n#")[0]
+_GUIDE = (ROOT / "docs/log-deploys.md").read_text(encoding="utf-8")
+_PROCEDURE = _GUIDE.partition("### Repairing diverged replicas")[2].partition("\n#")[0]
 TRANSFER, SNAPSHOT, CLEAR, CHECK = re.findall(r"Run `zmqraft (.*?)`", _PROCEDURE)
 
 

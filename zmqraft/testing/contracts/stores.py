@@ -27,6 +27,10 @@ class LogStoreContract(LogContract):
     Subclass it under a name that pytest collects, and implement `open_store`. The tests call the store directly, and
     also through a log. They cannot simulate a power failure, so they do not detect a missing ``fsync``.
 
+    Each test passes a different ``directory`` to `open_store`, and checks that the data survives a restart. If your
+    store keeps its data elsewhere, such as on a database server, set ``is_local`` to False, and derive a table name
+    from ``directory``, so that the tests do not share data.
+
     Attributes:
         is_local: Whether a store keeps all its data in its directory. If so, the tests also copy the directory of an
             open store, to see what a killed process would leave behind. Set it to False for a database server.
