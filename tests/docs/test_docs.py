@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from support.docs import generate
-from support.docs.markdown import prose_of
+from support.docs.markdown import READMES, prose_of
 from zmqraft.protocol import FramesProtocol, Protocols
 
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[2]
-PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT / directory).glob("*.md"))]
-#: Base directories for the paths in a page.
+PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT / directory).glob("*.md"))] + READMES
+#: Base directories for the paths in a page. One beside the code may also name the files of its own directory.
 SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests", ROOT / "examples/tickets"]
 
 
@@ -72,7 +72,9 @@ def test_source_references_resolve() -> None:
     sources = [path for path in paths if path.suffix in (".py", ".pyx", ".txt") and path != Path(__file__)]
     for source in sources:
         text = re.sub(r"\s*\n[\s#:]*", " ", source.read_text(encoding="utf-8"))
-        for name, quoted in re.findall(r'\b((?:docs|tests)/[\w-]+\.md)((?:,? (?:and )?"[^"]+")*)', text):
+        for name, quoted in re.findall(
+            r'\b((?:docs|tests|bench|examples)/[\w/-]+\.md)((?:,? (?:and )?"[^"]+")*)', text
+        ):
             assert (ROOT / name).exists(), f"{source}: {name}"
             missing = set(re.findall(r'"([^"]+)"', quoted)) - set(headings(ROOT / name))
             assert not missing, f"{source}: {name} has no heading {missing}"
@@ -82,8 +84,9 @@ def test_source_references_resolve() -> None:
 def test_files_and_names_exist(page: Path) -> None:
     """A path such as ``server/engine/engine.py``, or a method such as ``Engine.begin_iteration``."""
     code = re.findall(r"`([^`\n]+)`", prose(page))
+    directories = [*SOURCES, page.parent] if page in READMES else SOURCES
     for path in filter(re.compile(r"[\w./]+\.(py|pyx|pxd|md|cpp|sh)").fullmatch, code):
-        assert any((directory / path).exists() for directory in SOURCES), path
+        assert any((directory / path).exists() for directory in directories), path
     classes, members = defined_names()
     for owner, name in re.findall(r"^([A-Z]\w+)\.(\w+)$", "\n".join(code), re.MULTILINE):
         assert owner in classes

@@ -234,6 +234,6 @@ def test_deadlines_reject_late_bids() -> None:
 
 def test_own_lifespan_is_the_one_that_ends_a_failed_process() -> None:
     root = Path(__file__).parents[2]
-    (line,) = re.findall(r"own lifespan function.*`(async with .*?)`", (root / "docs/recipes.md").read_text("utf-8"))
+    (line,) = re.findall(r"own lifespan function.*`(async with .*?)`", (root / "docs/web.md").read_text("utf-8"))
     for program in ("failing_asgi_peer", "asgi_log_peer"):
         assert line in (root / f"tests/programs/{program}.py").read_text("utf-8")

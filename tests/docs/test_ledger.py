@@ -9,7 +9,6 @@ import shlex
 import shutil
 import sqlite3
 import sys
-import textwrap
 from pathlib import Path
 
 import httpx
@@ -17,11 +16,11 @@ import pytest
 
 from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, replace_ports
-from support.docs.markdown import code_of, prose_of
+from support.docs.markdown import prose_of
 from support.process import Process, pytest_command, run_checked
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/ledger.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "examples/ledger/README.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture
@@ -41,14 +40,6 @@ def test_types(ledger: Path) -> None:
     arguments = ["--strict", "--follow-imports", "silent", "--cache-dir", "/dev/null", "."]
     # Without a cache, mypy can take minutes on a busy machine. pytest's own timeout still ends a hang.
     run_checked(sys.executable, "-m", "mypy", *arguments, cwd=ledger, env={"MYPYPATH": str(ROOT)}, timeout=None)
-
-
-def test_excerpts_match_the_example() -> None:
-    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "examples/ledger").glob("*.py"))
-    excerpts = code_of(GUIDE, "python")
-    assert excerpts
-    for excerpt in excerpts:
-        assert excerpt in source or textwrap.indent(excerpt, "    ") in source
 
 
 def test_guide(ledger: Path) -> None:

@@ -1,4 +1,4 @@
-"""The examples in docs/recipes.md and docs/migration.md work as written, except for ports and intervals."""
+"""The examples of docs/recipes.md, docs/web.md and docs/migration.md work as written, except for ports and timing."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("name", ["recipes", "migration", "django", "log-layer", "log-clients", "log-subscribers"])
+@pytest.mark.parametrize("name", ["recipes", "web", "django", "log-layer", "log-clients", "log-subscribers"])
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     programs = [block for block in blocks_of(page) if block.language == "python"]

@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from support.docs.markdown import READMES
 from support.docs.reference import DOCUMENTED, MEMBERS, MODULES, exports, is_public
 
 ROOT = Path(__file__).parents[2]
 #: These pages are for contributors.
 INTERNAL_PAGES = {"decisions.md", "design.md", "protocol.md"}
 GUIDES = [page for page in sorted((ROOT / "docs").glob("*.md")) if page.name not in INTERNAL_PAGES]
-SOURCES = [ROOT / "README.md", *GUIDES, *sorted((ROOT / "examples").rglob("*.py"))]
+SOURCES = [ROOT / "README.md", *GUIDES, *READMES, *sorted((ROOT / "examples").rglob("*.py"))]
 
 
 def used_names(text: str) -> Iterator[str]:

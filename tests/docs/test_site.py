@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+from support.docs.markdown import READMES
 from support.docs.reference import ENTRIES
 from zmqraft.cli.commands import zmqraft_group
 
@@ -81,9 +82,15 @@ def check_guides(site: Path) -> None:
 
 
 def check_examples(site: Path) -> None:
-    """Each link to an example opens a page with its code."""
-    html = "".join(path.read_text(encoding="utf-8") for path in (site / "docs").glob("*.html"))
-    examples = set(re.findall(r'href="\.\./(examples/[^"]+)\.html"', html))
+    """The pages beside the code are part of the site, and each link to an example opens a page with its code."""
+    readmes = {site / page.relative_to(ROOT).with_suffix(".html") for page in READMES}
+    targets = {
+        (page.parent / link).resolve()
+        for page in [*(site / "docs").glob("*.html"), *readmes]
+        for link in re.findall(r'href="([^":]+\.html)"', page.read_text(encoding="utf-8"))
+    }
+    paths = {target.relative_to(site).as_posix() for target in targets - readmes}
+    examples = {path.removesuffix(".html") for path in paths if path.startswith("examples/")}
     assert {"examples/ledger/ledger.py", "examples/tickets/kubernetes.yaml"} <= examples
     for example in examples:
         page = (site / f"{example}.html").read_text(encoding="utf-8")

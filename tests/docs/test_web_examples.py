@@ -1,4 +1,4 @@
-"""The examples in docs/django.md and docs/recipes.md, "Rate limits", work as written, on several workers and hosts."""
+"""The examples in docs/django.md and docs/web.md, "Rate limits", work as written, on several workers and hosts."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_recycled_workers_never_run_the_peer(cluster: ScriptCluster) -> None:
 def test_rate_limits(cluster: ScriptCluster) -> None:
     source = (EXAMPLES / "rate_limits.py").read_text(encoding="utf-8")
     (cluster.directory / "rate_limits.py").write_text(source.replace("5/minute", "5/day"), encoding="utf-8")
-    ports = three_hosts(cluster, *documented_arguments("recipes.md"), LIMITS_URI="zmqraft://env")
+    ports = three_hosts(cluster, *documented_arguments("web.md"), LIMITS_URI="zmqraft://env")
     with ThreadPoolExecutor(6) as pool:
         codes = pool.map(lambda port: Browser().request(port, "POST", "/login/ada")[0], [*ports.values()] * 6)
     assert sorted(codes) == [200] * 5 + [429] * 13

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 import zmqraft
-from support.docs.markdown import code_of
+from support.docs.markdown import READMES, code_of
 
 HERE = Path(__file__).parents[1]
 
 
 @pytest.mark.slow
 def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
-    pages = [HERE.parent / "README.md", *sorted((HERE.parent / "docs").glob("*.md"))]
+    pages = [HERE.parent / "README.md", *sorted((HERE.parent / "docs").glob("*.md")), *READMES]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     files = {path: path.read_text(encoding="utf-8") for path in sorted((HERE.parent / "examples").glob("*.py"))}
     shown = {*code_of(text, "python")} - {*files.values()}

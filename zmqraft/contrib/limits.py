@@ -1,6 +1,6 @@
 """A storage for the ``limits`` package, and so for Flask-Limiter and slowapi. Requires the extra ``limits``.
 
-Importing this module registers the URI scheme ``zmqraft://``. See docs/recipes.md, "Rate limits".
+Importing this module registers the URI scheme ``zmqraft://``. See docs/web.md, "Rate limits".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A Patroni DCS backend that embeds a zmqraft peer. See docs/patroni.md."""
+"""A Patroni DCS backend that embeds a zmqraft peer. See examples/patroni/README.md."""
 
 import contextlib
 import json

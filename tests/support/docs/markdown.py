@@ -1,10 +1,19 @@
-"""Reads the fenced code blocks of Markdown pages."""
+"""Finds the Markdown pages, and reads their fenced code blocks."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from markdown_it import MarkdownIt
+
+_ROOT = Path(__file__).parents[3]
+#: The pages of the manual that are beside the code, and not in docs/.
+READMES = [
+    page
+    for pattern in ("examples/*/README.md", "bench/README.md", "tests/deploy/README.md")
+    for page in sorted(_ROOT.glob(pattern))
+]
 
 
 class Block(NamedTuple):
