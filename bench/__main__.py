@@ -23,6 +23,7 @@ from bench.scenarios.goals import goals
 from bench.scenarios.large import large
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.resources import memory
+from bench.scenarios.restore import restore
 from bench.scenarios.retention import long_log
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import snapshot_latency
@@ -51,6 +52,7 @@ cli = click.Group(
         long_log,
         memory,
         pipelining,
+        restore,
         scale,
         snapshot_latency,
         streaming,

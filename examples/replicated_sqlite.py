@@ -24,8 +24,8 @@ databases, apply the entry `checksum`. Its result is a SHA-256 of the schema and
 
 In Python, `client.apply(CHECKSUM)` returns it. Updates and queries wait while a peer reads its whole database.
 
-Besides the database, the log and the last snapshot, keep three times the database's size free. Taking a snapshot needs
-room for it and for a temporary copy. Installing one needs room for SQLite's write-ahead log as well.
+This file has what it takes to run arbitrary SQL. Its base class, in sqlite_machine.py, has the transactions and the
+snapshots, and says how much disk space they need.
 
 All peers need the same version of SQLite. In an update, 'now' is the client's time, and random numbers are refused.
 A query delays updates, but is aborted after two seconds. Writers must be trusted: an endless update blocks every peer,
@@ -36,22 +36,21 @@ import hashlib
 import json
 import re
 import resource
-import shutil
 import signal
 import sqlite3
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from subprocess import PIPE, Popen
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from zmqraft import CommandError, ConfigurationError, LogEntry, Settings, SnapshotBase, StateMachineBase, ZmqRaftClient
-from zmqraft.protocol import EntryBatch
+from sqlite_machine import SqliteMachine
+
+from zmqraft import CommandError, ConfigurationError, LogEntry, ZmqRaftClient
 
 CHECKSUM = b"checksum"
 QUERY_SECONDS = 2
@@ -178,25 +177,17 @@ def refuse(*_: object) -> None:
     raise NotImplementedError
 
 
-class Database(StateMachineBase):
-    def __init__(self, settings: Settings) -> None:
-        directory = settings.data.directory / "sqlite"
-        self.path = directory / "database.sqlite"
-        self.scratch = directory / "scratch"
-        shutil.rmtree(self.scratch, ignore_errors=True)  # left over from a crash
-        self.scratch.mkdir(parents=True)
-        self.writer = self.connect()
+class Database(SqliteMachine):
+    def set_up(self) -> None:
         if has_unreplicated_tables(self.writer):
             self.writer.close()
             raise ConfigurationError(
                 f"{self.path} has tables that are not in the log, so a peer with a new disk would lack them. Move "
                 "the file away, start the cluster, and import a dump with: python replicated_sqlite.py load CONFIG DUMP"
             )
-        self.writer.execute("PRAGMA journal_mode = WAL")  # so that a snapshot does not block updates
-        self.writer.execute("PRAGMA journal_size_limit = 16000000")  # frees the space that a restore has used
+        super().set_up()
         # A large statement needs temporary files, and /tmp may be read-only. This applies to the whole process.
         self.writer.execute(f"PRAGMA temp_store_directory = {quote(str(self.scratch.resolve()))}")
-        self.writer.execute("CREATE TABLE IF NOT EXISTS raft_progress AS SELECT 0 AS last_applied")
         for name in NONDETERMINISTIC:  # replacing them also covers triggers and column defaults
             self.writer.create_function(name, -1, refuse)
         for name, builtin in DATE_FUNCTIONS.items():
@@ -204,9 +195,6 @@ class Database(StateMachineBase):
         self.builtins = sqlite3.connect(":memory:", check_same_thread=False)
         self.now = ""
         self.reader: Popen[bytes] | None = None
-
-    def connect(self) -> sqlite3.Connection:
-        return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
 
     def date_function(self, name: str, *arguments: object) -> Any:
         """Call one of SQLite's date functions, with the entry's time instead of this peer's clock."""
@@ -216,17 +204,6 @@ class Database(StateMachineBase):
         if len(values) == (1 if name == "strftime" else 0):  # the time is optional
             values.append(self.now)
         return self.builtins.execute(f"SELECT {name}({','.join('?' * len(values))})", values).fetchone()[0]
-
-    @property
-    def last_applied(self) -> int:
-        return int(self.writer.execute("SELECT last_applied FROM raft_progress").fetchone()[0])
-
-    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes | CommandError | None] | None:
-        with self.writer:  # commits the entries and their index together, or neither
-            self.writer.execute("BEGIN IMMEDIATE")
-            results = super().apply_entries(entries, term)
-            self.writer.execute("UPDATE raft_progress SET last_applied = ?", [entries.last_index])
-        return results
 
     def apply(self, entry: LogEntry) -> bytes:
         if entry.data == CHECKSUM:
@@ -265,33 +242,12 @@ class Database(StateMachineBase):
             raise CommandError(json.loads(line))
         return line.rstrip()
 
-    def snapshot(self) -> Iterator[bytes | None]:
-        with closing(self.connect()) as source, TemporaryDirectory(dir=self.scratch) as directory:
-            source.execute("BEGIN")
-            source.execute("SELECT * FROM raft_progress").fetchall()  # the first read fixes what `source` sees
-            yield None  # the rest runs in another thread, while updates continue
-            path = Path(directory, "copy")
-            with closing(sqlite3.connect(path)) as copy:
-                source.backup(copy)
-            source.execute("COMMIT")
-            with path.open("rb") as file:
-                while chunk := file.read(1 << 16):
-                    yield chunk
-
-    def restore(self, snapshot: SnapshotBase) -> None:
-        with TemporaryDirectory(dir=self.scratch) as directory:
-            path = Path(directory, "copy")
-            with path.open("wb") as file:
-                file.writelines(snapshot.chunks())
-            with closing(sqlite3.connect(path)) as copy:
-                copy.backup(self.writer)  # one transaction, so a crash leaves the old state or the new one
-
     def close(self) -> None:
         if self.reader is not None:
             self.reader.communicate()
             self.reader = None
         self.builtins.close()
-        self.writer.close()
+        super().close()
 
 
 def serve_queries(path: str) -> None:

@@ -348,7 +348,8 @@ def contents(connection: sqlite3.Connection) -> list[str]:
 
 def test_life_cycle(tmp_path: Path) -> None:
     """Operate the example with keys and default settings, by the commands in its docstring and in docs/security.md."""
-    shutil.copy(sqlite_peer.example.__file__, tmp_path)
+    for name in (SCRIPT, "sqlite_machine.py"):
+        shutil.copy(Path(sqlite_peer.example.__file__).with_name(name), tmp_path)
     (tmp_path / "dump.sql").write_bytes(DUMP.encode())
     config = tmp_path / "cluster/cluster.yaml"
     data = tmp_path / "cluster/data"

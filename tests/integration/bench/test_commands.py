@@ -135,6 +135,12 @@ def test_long_log(bench: Bench) -> None:
     assert "copy: the new member" in output, errors
 
 
+def test_restore(bench: Bench) -> None:
+    _, output, errors = bench("restore --events 20 --rounds 1")
+    assert re.search(r"^\| no snapshot +\| +20 \|", output, re.M), errors
+    assert re.search(r"^\| a recent snapshot +\| +0 \|", output, re.M), errors
+
+
 def test_pipelining(bench: Bench) -> None:
     _, output, errors = bench("pipelining --rounds 1 --seconds 0.1")
     assert re.search(r"^\| 10 +\| +100 \| +[1-9][\d,]* \|", output, re.M), errors
