@@ -28,6 +28,7 @@ class SqliteMachine(StateMachineBase):
         self.set_up()
 
     def connect(self) -> sqlite3.Connection:
+        # The constructor runs in another thread than the other methods, but never at the same time.
         return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
 
     def set_up(self) -> None:

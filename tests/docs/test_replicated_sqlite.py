@@ -265,6 +265,7 @@ def test_expensive_query_is_aborted(database: Any, sql: str) -> None:
 def test_memory_limit_excludes_what_python_has_reserved(database: Any, tmp_path: Path) -> None:
     """Free-threaded Python reserves more than the limit at its start."""
     query = statement("SELECT length(hex(zeroblob(10000000)))")
+    shutil.copy(Path(sqlite_peer.example.__file__).with_name("sqlite_machine.py"), tmp_path)
     done = run_python(
         "import io, mmap, runpy, sys\n"
         "reserved = mmap.mmap(-1, 1 << 30, mmap.MAP_PRIVATE)\n"
