@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import islice
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeGuard
 
 from sqlite_machine import SqliteMachine
 
@@ -58,14 +58,16 @@ class Event(NamedTuple):
 # --- the state machine ------------------------------------------------------------------------------------------------
 
 
-def is_text(value: object) -> bool:
+def are_texts(values: list[object]) -> TypeGuard[list[str]]:
     """JSON can encode lone surrogates, for which SQLite would raise an exception, and so stop every peer."""
-    return isinstance(value, str) and value.encode(errors="replace").decode() == value
+    return all(isinstance(value, str) and value.encode(errors="replace").decode() == value for value in values)
 
 
 def parse_append(item: object) -> Append:
     match item:
-        case [str(id), str(stream), int(version), [*events]] if events and all(map(is_text, [id, stream, *events])):
+        case [str(id), str(stream), int(version), [*events]] if (
+            events and are_texts(events) and are_texts([id, stream])
+        ):
             if any(len(json.dumps([stream, event])) > EVENT_SIZE_MAX for event in events):
                 raise CommandError(f"an event of the append {id!r} exceeds {EVENT_SIZE_MAX} bytes of JSON")
             return Append(id, stream, version, events)
