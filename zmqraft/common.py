@@ -1,4 +1,4 @@
-"""Counterparts of the classes in zmq-raft's ``common``. See docs/from-zmq-raft.md."""
+"""Counterparts of the classes in zmq-raft's ``common``. See docs/zmq-raft-names.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The zmqraft names in docs/from-zmq-raft.md exist. `interop/test_classes.py` checks zmq-raft's names."""
+"""The zmqraft names in docs/zmq-raft-names.md exist. `interop/test_classes.py` checks zmq-raft's names."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def test_dir_lists_lazy_exports(module: str) -> None:
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_guides_and_examples_use_only_public_names(path: Path) -> None:
-    """The guides include docs/from-zmq-raft.md, which has the counterpart of each of zmq-raft's names."""
+    """The guides include docs/zmq-raft-names.md, which has the counterpart of each of zmq-raft's names."""
     assert internal_names(path.read_text(encoding="utf-8")) == set()
 
 

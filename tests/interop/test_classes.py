@@ -1,4 +1,4 @@
-"""docs/from-zmq-raft.md lists every public class and member of zmq-raft, and its example runs on both sides."""
+"""docs/zmq-raft-names.md lists zmq-raft's public names. The example of docs/from-zmq-raft.md runs on both sides."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from support.command import replace_ports
 from support.docs.markdown import code_of
 from support.process import Process
 from support.zmq_raft.node import NodeProcess
-from support.zmq_raft.page import PAGE, code_in, read_tables
+from support.zmq_raft.page import DOCS, code_in, read_tables
 
 
 def test_docs_list_all_classes_and_members() -> None:
@@ -27,7 +27,7 @@ def test_docs_list_all_classes_and_members() -> None:
 
 def test_example_runs_in_mixed_cluster(tmp_path: Path) -> None:
     """One peer runs the Node.js version, and two run the Python version."""
-    page = replace_ports(PAGE.read_text(encoding="utf-8"))
+    page = replace_ports((DOCS / "from-zmq-raft.md").read_text(encoding="utf-8"))
     for language, name in (("js", "votes.js"), ("python", "votes.py")):
         (source,) = code_of(page, language)
         (tmp_path / name).write_text(source, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Counterparts of the modules in zmq-raft's ``utils``. See docs/from-zmq-raft.md."""
+"""Counterparts of the modules in zmq-raft's ``utils``. See docs/zmq-raft-names.md."""
 
 from typing import TYPE_CHECKING
 

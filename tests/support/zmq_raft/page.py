@@ -1,11 +1,11 @@
-"""Reads the tables of docs/from-zmq-raft.md, in which zmq-raft is on the left and zmqraft on the right."""
+"""Reads the tables of docs/zmq-raft-names.md, in which zmq-raft is on the left and zmqraft on the right."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs/from-zmq-raft.md"
+DOCS = Path(__file__).parents[3] / "docs"
 
 #: The left and the right cell of each row.
 Table = list[tuple[str, str]]
@@ -13,7 +13,7 @@ Table = list[tuple[str, str]]
 
 def read_tables() -> list[Table]:
     """Return the tables without their headings."""
-    text = PAGE.read_text(encoding="utf-8")
+    text = (DOCS / "zmq-raft-names.md").read_text(encoding="utf-8")
     tables = re.findall(r"^\| zmq-raft \| zmqraft \|\n\| --- \| --- \|\n((?:\|.*\n)+)", text, re.MULTILINE)
     return [re.findall(r"^\| (.*) \| (.*) \|$", table, re.MULTILINE) for table in tables]
 
