@@ -1,6 +1,11 @@
 """Four producers write to three real peers with keys, under faults. No update is lost, repeated or out of order.
 
 ZMQRAFT_ORDER_UPDATES sets the minimum number of updates. Each fault waits until it has taken effect.
+
+To let four producers write 1,000,000 numbered updates under leader kills, pauses, transfers and overload (none may be
+lost, repeated or out of order)::
+
+    ZMQRAFT_ORDER_UPDATES=1000000 pytest tests/chaos/test_order.py -s
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A log only grows. So if it finally has each update once and in order, it has always had a prefix of what was sent.
 ZMQRAFT_PRODUCER_ROUNDS sets how often each fault occurs.
+
+To run shared and separate producers through 20 rounds of kills, pauses, delayed messages, full disks and early closes::
+
+    ZMQRAFT_PRODUCER_ROUNDS=20 pytest tests/chaos/test_producers.py -s
 """
 
 from __future__ import annotations

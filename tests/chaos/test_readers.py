@@ -1,6 +1,10 @@
 """A finite read has every update that was acknowledged before it began, under kills, pauses and cluster restarts.
 
 No history is lost here, so any error fails the test. ZMQRAFT_READER_ROUNDS sets how often each fault occurs.
+
+To check finite reads through 20 rounds of kills, pauses and cluster restarts::
+
+    ZMQRAFT_READER_ROUNDS=20 pytest tests/chaos/test_readers.py -s
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Web workers are recycled all the time. In each round, a job worker gets SIGTERM during a long job, and then the leader's
 host is killed and restarted. Host c is never killed, because a restart would hide a memory leak.
+
+To run jobs, sessions and rate limits under gunicorn, with faults, and print memory and disk usage::
+
+    ZMQRAFT_SOAK_MINUTES=20 pytest tests/chaos/test_web_soak.py -s
 """
 
 from __future__ import annotations

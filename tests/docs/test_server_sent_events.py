@@ -1,4 +1,9 @@
-"""The web server of docs/streaming.md gives each browser every event once and in order, with bounded memory."""
+"""The web server of docs/streaming.md gives each browser every event once and in order, with bounded memory.
+
+To stream to 300 HTTP clients instead of 5, across a killed leader and a restarted worker::
+
+    ZMQRAFT_SSE_CLIENTS=300 pytest tests/docs/test_server_sent_events.py
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The pipeline of docs/streaming.md delivers each event once and in order, or fails, and its disk usage is bounded."""
+"""The pipeline of docs/streaming.md delivers each event once and in order, or fails, and its disk usage is bounded.
+
+To stream 1 GiB instead of 128 MiB through the example, with failing peers and consumers, and print the peak size of a
+data directory (needs 5 GiB of disk space)::
+
+    ZMQRAFT_STREAMING_FULL=1 pytest tests/docs/test_streaming.py -s --timeout 0
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ A run takes random steps on a real executor (`support/virtual/inline_cluster.py`
 (`support/apps/releases.py`). After each step, it compares the data with a model of plain dicts, which follows the
 contract in docs/deploys.md. **Every call and every deploy must succeed, unless one of the `Reason` values below
 applies.**
+
+To run 1,000 seeds of the deploy model, in 5 to 10 minutes (``1000@57`` starts at seed 57)::
+
+    ZMQRAFT_DEPLOY_SEEDS=1000 pytest tests/simulation/test_deploy_model.py -s --timeout 0
 """
 
 from __future__ import annotations

@@ -228,7 +228,7 @@ def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyP
 
 
 def test_leadership_reaches_the_only_healthy_replica() -> None:
-    """Seed 4140006958: two members with failed replicas passed leadership back and forth."""
+    """A leader with a failed replica tries each member in turn, so two such members cannot keep the leadership."""
     scenario = Scenario("client")
     cluster, scenario.applications.counts["corrupted replicas"] = scenario.cluster, 2
     healthy, *failed = cluster.alive
@@ -280,7 +280,7 @@ def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
     ("seconds", "expected"), [(1.5, ([1], [])), (3.0, ([], [2])), (100.0, ([], [2]))], ids=["brief", "slow", "frozen"]
 )
 def test_worker_with_stalled_replica_gives_up_its_job(seconds: float, expected: object) -> None:
-    """Seed 4140001087: a removed member never saw the job that it had taken, but kept renewing its lease."""
+    """A worker releases its lease if its replica does not show the job in time, as on a removed member."""
     scenario = Scenario("observer")
     cluster, lag, queue = scenario.cluster, ReplicaLag(scenario.app), scenario.history.view.instance("JobQueue")
     other = scenario.applications.start_remote("client", scenario.leader)
@@ -391,6 +391,7 @@ def test_liveness_check_excuses_watch_that_awaits_an_upgrade() -> None:
 
 @pytest.mark.slow
 def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None:
+    """After the handoff, no renewal waits for the replica, not even one that was sent before."""
     scenario = Scenario("observer")
     cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
     other = scenario.applications.start_remote("client", scenario.leader)

@@ -260,7 +260,7 @@ def test_power_cut_during_membership_change(who: str) -> None:
 def test_power_cut_between_joint_commit_and_final_configuration() -> None:
     """The leader commits the joint configuration and writes the final one in one iteration, which never ends.
 
-    The checker must still learn of that commit. Found by seed 9413086119.
+    The checker must still learn of that commit.
     """
     scenario = Scenario(1)
     cluster, leader = scenario.cluster, scenario.leader()
@@ -280,8 +280,8 @@ def test_power_cut_between_joint_commit_and_final_configuration() -> None:
 def test_compaction_preserves_unknown_configuration() -> None:
     """A peer misses a membership change, and installs a snapshot without a configuration.
 
-    After compaction and a restart, it must still treat its configuration as possibly stale. Found by seed 2831. See
-    tests/faults.md, rows 25 and W6.
+    After compaction and a restart, it must still treat its configuration as possibly stale.
+    See tests/faults.md, rows 25 and W6.
     """
     scenario = Scenario()
     cluster = scenario.cluster

@@ -467,7 +467,7 @@ def test_liveness_check_fails_without_quorum() -> None:
 
 @pytest.mark.parametrize("iteration_starts", [(1.0, 1.0), (1.0, 1.01)], ids=["one iteration", "two iterations"])
 def test_transfer_notice_suspends_stickiness_for_two_iterations(iteration_starts: tuple[float, float]) -> None:
-    """In seed 9313220, the end of one iteration was counted twice, while the notice was still in the inbox."""
+    """The end of an iteration counts only once, because the notice may still be in the inbox."""
     invariants = ProtocolInvariants()
     peer = Mock(id="a", incarnation=1, iteration_term=1, in_iteration=False)
     peer.settings = Mock(election_timeout_min=0.2, election_timeout_max=0.3)

@@ -1,4 +1,11 @@
-"""Random routine operations under writes, on disks of the size that docs/sizing.md asks for."""
+r"""Random routine operations under writes, on disks of the size that docs/sizing.md asks for.
+
+To run 3 rounds of restarts, outages, disk replacements and restores on the documented disk, retaining 256 MiB instead
+of 4::
+
+    ZMQRAFT_KEEP_MIB=256 ZMQRAFT_DISK_ROUNDS=3 \
+        pytest tests/integration/faults/test_documented_disk.py --seed 7 --timeout 0
+"""
 
 from __future__ import annotations
 

@@ -58,6 +58,7 @@ def original(tmp_path: Path) -> Iterator[ZmqRaft]:
 
 
 def test_copy_starts_only_as_confirmed_move(tmp_path: Path, original: ZmqRaft) -> None:
+    """A clone at other addresses needs ``zmqraft data move``, or it would send its clients to the original cluster."""
     shutil.copytree(tmp_path / "1", tmp_path / "copy" / "1")
     config = config_at(tmp_path / "copy", free_url(), original)
     with pytest.raises(ConfigurationError, match=r"restore --copy.*zmqraft data move"):

@@ -312,6 +312,7 @@ def test_signal_handler_can_run_anywhere(single: EmbeddedCluster, role: str, is_
 
 @pytest.mark.parametrize("closes_path", [False, True])
 def test_other_threads_continue_during_signal_handler(single: EmbeddedCluster, closes_path: bool) -> None:
+    """Callers submit their work without a lock, so a signal handler that interrupts a call cannot deadlock."""
     peer, shop = single.start()
     handle: Any = peer.options(timeout=math.inf)
     path = handle._channel.driver.direct_path

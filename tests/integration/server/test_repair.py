@@ -136,7 +136,10 @@ def context_at(cluster: ProcessCluster, log: FileLog, index: int) -> SnapshotCon
 
 
 def test_falls_back_to_snapshot(tmp_path: Path) -> None:
-    """The snapshot replaces the corrupt entries. Later entries and the configuration are preserved."""
+    """The snapshot replaces the corrupt entries, and brings their request ids, so that no retry is applied twice.
+
+    Later entries and the configuration are preserved.
+    """
     with cluster_of(tmp_path, 3, 200) as (cluster, expected):
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:

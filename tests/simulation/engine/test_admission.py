@@ -620,6 +620,7 @@ class TestGrowth:
         assert cluster.leader().data == [b"first", b"second"]
 
     def test_retries_truncated_promotion(self) -> None:
+        """Otherwise, a new peer whose promotion the next leader has truncated would remain a candidate forever."""
         cluster, peers = running()
         for peer in peers:
             restart(peer, peer_list="1234")

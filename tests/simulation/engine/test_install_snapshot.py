@@ -99,7 +99,10 @@ def test_zmq_raft_follower_gets_snapshot_without_context() -> None:
 
 
 def test_peer_added_again_before_transfer_starts() -> None:
-    """The leader removes the peer and adds it again while it waits for the peer's Capabilities. Found by seed 294."""
+    """The leader removes the peer and adds it again while it waits for the peer's Capabilities.
+
+    The deadline of that wait must go with the old peer's state, or the leader's thread would spin.
+    """
     cluster = VirtualCluster(3)
     cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
@@ -117,7 +120,7 @@ def test_peer_added_again_before_transfer_starts() -> None:
 
 @pytest.mark.parametrize("seconds", [0.3, 5.0])
 def test_transfer_completes_after_lost_replies(seconds: float) -> None:
-    """Also if replies are lost for so long that the leader restarts the transfer. Found by seed 8091."""
+    """The leader resumes at the follower's offset, also if replies are lost until it restarts the transfer."""
     timeouts = {"election_timeout_min": 10.0, "election_timeout_max": 20.0}
     cluster = with_small_chunks(**timeouts)
     leader, _, behind = fallen_behind(cluster)
@@ -214,7 +217,10 @@ def test_ignores_stale_snapshot() -> None:
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_snapshot_replaces_conflicting_log(term: int) -> None:
-    """The log has entries of another leader, also above the snapshot's index (tests/faults.md, row 23)."""
+    """A leader sends its snapshot to a follower whose log conflicts below the leader's first index.
+
+    That log has entries of another leader, also above the snapshot's index (tests/faults.md, row 23).
+    """
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(*[1] * 3, *[3] * 30)
     cluster.peers["2"].put_log(cluster.peers["1"].entries(), 3)
@@ -366,7 +372,7 @@ def test_guessed_members_never_reach_a_snapshot(monkeypatch: pytest.MonkeyPatch,
 
 
 def test_joint_configuration_stays_unconfirmed() -> None:
-    """The configuration after it may have the same peers, so a list of peers confirms neither. Found by seed 17949."""
+    """The configuration after it may have the same peers, so a list of peers confirms neither."""
     cluster = VirtualCluster(3)
     cluster.start()
     leader, one, _ = peers_of(cluster)

@@ -182,10 +182,7 @@ def test_stops_waiting_for_unreachable_removed_peer(cluster: VirtualCluster, lea
 
 
 def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Messages in flight to the removed peer no longer count, so the leader does not wait for their replies.
-
-    Found by seed 7622.
-    """
+    """Messages in flight to the removed peer no longer count, so the leader does not wait for their replies."""
     cluster = with_learners(3)
     leader = cluster.leader()
     removed, rest = others(cluster, leader)
@@ -460,7 +457,7 @@ class TestUnknownSenders:
     def test_elects_new_member_despite_outdated_candidate(self) -> None:
         """A peer that missed the change always campaigns first, and requests votes only from the old members.
 
-        The new member needs that peer's vote to win. Found by seed 14999.
+        The new member needs that peer's vote to win.
         """
         cluster = with_learners(3, "45")
         leader = cluster.leader()

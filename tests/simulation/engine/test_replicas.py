@@ -273,6 +273,7 @@ class TestFollowing:
         assert replica.log.snapshot.index == 0
 
     def test_poll_of_a_wiped_leader_is_no_invitation(self) -> None:
+        """A poll says whether its sender leads, so a replica does not take a request for admission for a promotion."""
         cluster, leader, replica = following()
         cluster.crash(leader.id)
         leader.wipe()

@@ -298,7 +298,7 @@ class TestLeader:
     def test_ignores_success_from_older_term(self) -> None:
         """A follower that received the append is in its term, so this reply does not acknowledge it.
 
-        Found by random membership changes, when a new link had the same identity and message id.
+        Such a reply can arrive after a membership change, if a new link has the same identity and message id.
         """
         cluster, (leader, *_) = started()
         cluster.crash(leader.id)

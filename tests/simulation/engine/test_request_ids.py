@@ -202,7 +202,7 @@ def test_single_node_accepts_clock_jump() -> None:
 
 @pytest.mark.slow
 def test_cache_overflow_shortens_window(caplog: pytest.LogCaptureFixture) -> None:
-    """Most new updates and all membership changes used to be rejected in this case."""
+    """New updates and membership changes are still accepted while the cache overflows."""
     cluster = VirtualCluster(3)
     for peer in cluster.peers.values():
         peer.log = MemoryLog(request_id_cache_max=100, clock=peer.wall_seconds)

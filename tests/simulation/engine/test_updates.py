@@ -223,6 +223,7 @@ def test_request_id_time_window(cluster: VirtualCluster, age_seconds: float, fin
 
 @pytest.mark.parametrize("ahead_seconds", [720 * HOUR, -720 * HOUR])
 def test_leader_with_wrong_clock_accepts_local_and_remote_ids(ahead_seconds: float) -> None:
+    """The leader compares a new id with several earlier ids in the log, so its own update shuts out no other client."""
     cluster, _ = started(1)
     cluster.commit(b"x")
     cluster.crash("1")

@@ -14,10 +14,7 @@ def acknowledged(index: int) -> Progress:
 
 
 def test_conflict_below_match_index_is_not_data_loss() -> None:
-    """The conflicting term may begin below the match index, where the follower has the leader's entries.
-
-    Found by seed 3603.
-    """
+    """The conflicting term may begin below the match index, where the follower has the leader's entries."""
     progress = acknowledged(7)
     progress.record_sent(7, 20, 0, 0)
     progress.record_sent(20, 21, 0, 0)

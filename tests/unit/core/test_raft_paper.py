@@ -193,7 +193,7 @@ def test_election_timeout_is_randomized() -> None:
 
 @pytest.mark.parametrize("reply", [VoteReply(1, granted=True), VoteReply(2, granted=False)], ids=["won", "lost"])
 def test_backoff_after_slow_votes_ends_with_the_election(reply: VoteReply) -> None:
-    """See thesis §9.2. In seed 364449553, a former leader kept the backoff, and did not campaign for 1.3 s."""
+    """A former leader that kept the backoff would be late for the next election. See thesis §9.2."""
     raft = make_raft(pre_vote=True)
     raft.become_pre_candidate(0.0, "test")
     raft.message_to("2", 0.0)

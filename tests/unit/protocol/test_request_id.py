@@ -46,6 +46,7 @@ def test_batch_is_consecutive_across_carries(monkeypatch: pytest.MonkeyPatch, fi
 
 
 def test_each_id_and_batch_draws_all_64_bits() -> None:
+    """Processes in containers can share a host name and a process id, and equal ids would pass for retries."""
     singles = [new_request_id() for _ in range(100)]
     batches = [new_request_ids(3)[0] for _ in range(100)]
     for ids in (singles, batches):

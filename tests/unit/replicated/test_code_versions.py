@@ -2,6 +2,10 @@
 
 A case edits an application at random, and runs its versions as leader, caller and reader. A model of plain data
 predicts each value, and the causes for which an operation may fail. Without such a cause, it must succeed.
+
+To run 20,000 mixes of old and new application code, in about 10 minutes::
+
+    ZMQRAFT_VERSION_CASES=20000 pytest tests/unit/replicated/test_code_versions.py --timeout 0
 """
 
 from __future__ import annotations

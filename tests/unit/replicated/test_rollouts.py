@@ -1,4 +1,9 @@
-"""The gate accepts every compatible deploy, and what it has accepted keeps working."""
+"""The gate accepts every compatible deploy, and what it has accepted keeps working.
+
+To run 3,000 random rollouts against the gate::
+
+    ZMQRAFT_ROLLOUTS=3000 pytest tests/unit/replicated/test_rollouts.py -k random --timeout 0
+"""
 
 from __future__ import annotations
 

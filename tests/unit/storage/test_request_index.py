@@ -157,6 +157,7 @@ def add(impl: Implementation, index: Any, *seconds: int) -> None:
 
 
 def test_expiry_requires_sixteen_newer_ids(impl: Implementation) -> None:
+    """Ids expire by the timestamps in the log. By each peer's own clock, a jump could apply an update twice."""
     index = impl.RequestIndex(TTL_S)
     add(impl, index, *range(16))
     assert (len(index), index.prune_index(16), index.expired_until, index.newest_seconds) == (16, 0, 0, NOW + 15)

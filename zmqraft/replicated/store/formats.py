@@ -12,7 +12,7 @@ from zmqraft.constants import VERSION
 from zmqraft.errors import NotSupportedError
 
 #: The format that this version writes. Increase it for any change that the previous version would misread, including a
-#: change to the tables of a recipe such as `KeyValue`. The lower numbers were used before the first release.
+#: change to the tables of a recipe such as `KeyValue`.
 FORMAT: Final = 10
 #: The formats that this version reads. Members announce this range.
 SUPPORTED: Final = range(FORMAT, FORMAT + 1)

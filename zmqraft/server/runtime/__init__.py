@@ -1,1 +1,1 @@
-"""A running peer: its threads, its parts, and the adapter for state machines."""
+"""A running peer: its threads, its parts, the adapter for state machines, and log repair."""

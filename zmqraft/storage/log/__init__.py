@@ -1,1 +1,1 @@
-"""The log on disk."""
+"""The log, in files or in an application's `LogStore`."""

@@ -1,4 +1,9 @@
-"""A full quota evicts old idempotency keys, and the leader logs what fills up."""
+"""A full quota evicts old idempotency keys, and the leader logs what fills up.
+
+To run the tutorial's service for two virtual days, at 1/16 of the quotas and the rate::
+
+    ZMQRAFT_AGING_DIVISOR=16 pytest tests/unit/replicated/leader/test_quotas.py -k tutorial
+"""
 
 from __future__ import annotations
 

@@ -183,11 +183,13 @@ class Schedule:
     "seed", [seed if seed in QUICK_SEEDS else pytest.param(seed, marks=pytest.mark.slow) for seed in range(40)]
 )
 def test_only_a_job_that_kills_its_worker_becomes_a_dead_letter(seed: int) -> None:
+    """A suspect job keeps its turn until its attempt ends or is set aside, so it takes no healthy job with it."""
     Schedule(seed).run()
 
 
 @pytest.mark.parametrize("is_alive", [True, False])
 def test_timeout_before_the_last_attempt_waits_for_a_renewal_or_the_end_of_the_lease(is_alive: bool) -> None:
+    """Otherwise, a healthy job whose worker was killed would take no turn, and could become a dead letter."""
     peer = peer_with_real_timeouts(jobs := JobQueue())
     locks = peer.client().options(object=LOCKS)
     leases = (1, 2)

@@ -223,7 +223,7 @@ def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
 
 
 def test_lost_sector_with_only_a_term_needs_no_other_peer() -> None:
-    """Without a request id, a header can have a single set bit. Its loss then looks like a flip (seed 7104701)."""
+    """Without a request id, a header can have a single set bit. Its loss then looks like a flip."""
     probe = SimulatedDisk()
     open_log(probe, 32).append(EntryBatch.from_entries([make_entry(1)]))
     data_offset = IndexFile.open(PATHS[0], fs=probe, writable=False).data_offset

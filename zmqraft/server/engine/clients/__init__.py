@@ -1,1 +1,1 @@
-"""Client RPCs: updates, reads, membership changes and entry streams."""
+"""Client RPCs: updates, reads, membership changes, entry streams and quotas."""
