@@ -26,6 +26,12 @@ def spread(values: Sequence[float], digits: int = 2) -> str:
     return f"{median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
 
 
+def ratio(dividends: Sequence[float], divisors: Sequence[float], digits: int = 2) -> str:
+    """Format the ratio of two medians, which readers can verify, and the range of the ratios within each round."""
+    ratios = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
+    return f"{median(dividends) / median(divisors):.{digits}f} ({min(ratios):.{digits}f} to {max(ratios):.{digits}f})"
+
+
 def short_path(file: str) -> str:
     """Shorten a path, for example to ``server/engine/engine.py`` or ``zmq/sugar/socket.py``."""
     if "/zmq/" in file:

@@ -436,4 +436,4 @@ def aging(directory: Path, parts: tuple[str, ...], items: int, divisor: int, doc
         report = _capacity_report(directory, items) if part == "capacity" else _memory_report(directory, divisor)
         print(report, end="\n\n", flush=True)
         if docs:
-            replace_table(DOCS / "sizing.md", report)
+            replace_table(DOCS / "performance.md", report)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from operator import truediv
 from pathlib import Path
 from statistics import median
 
@@ -11,7 +10,7 @@ from bench.harness import machine
 from bench.harness.loadgen import Load
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import BenchError
-from bench.harness.report import DOCS, markdown_table, replace_table, spread
+from bench.harness.report import DOCS, markdown_table, ratio, replace_table
 from bench.scenarios.operations import ENTRY_COUNT, Operations, cpu_timer
 from bench.scenarios.sweep import run_rounds
 from bench.systems.zmqraft import SLOW_ELECTIONS, ZmqRaft
@@ -34,8 +33,8 @@ class _PureZmqRaft(ZmqRaft):
 def _row(
     label: str, form: str, compiled: Sequence[float], pure: Sequence[float], *, is_rate: bool = False
 ) -> list[str]:
-    speedups = map(truediv, compiled, pure) if is_rate else map(truediv, pure, compiled)
-    return [label, form.format(median(compiled)), form.format(median(pure)), spread([*speedups], digits=1)]
+    speedup = ratio(compiled, pure, digits=1) if is_rate else ratio(pure, compiled, digits=1)
+    return [label, form.format(median(compiled)), form.format(median(pure)), speedup]
 
 
 def _operation_rows(rounds: int) -> Iterator[list[str]]:

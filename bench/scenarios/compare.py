@@ -76,7 +76,7 @@ def compare(directory: Path, rounds: int, seconds: float, chart: Path, docs: boo
     text = f"{_table(results)}\n\n{environment}"
     print(f"\n{text}")
     if docs:
-        replace_table(DOCS / "comparison.md", text)
+        replace_table(DOCS / "performance.md", text)
         chart = DOCS / "speed.svg"
     chart.write_text(_chart(results))
     print(f"\nWrote {chart}")

@@ -216,4 +216,4 @@ def distance(directory: Path, mib: int, rounds: int, seconds: float, docs: bool)
     text = f"{table}\n\n{environment} Each transfer copies {mib} MiB, and {mechanism} delays the packets."
     print(text)
     if docs:
-        replace_table(DOCS / "sizing.md", text)
+        replace_table(DOCS / "performance.md", text)

@@ -24,7 +24,7 @@ from bench.harness.cluster import KEYS, BenchmarkCluster, Workload, require_for_
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
-from bench.harness.report import DOCS, markdown_table, progress, replace_table, spread
+from bench.harness.report import DOCS, markdown_table, progress, ratio, replace_table
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import transactions
 from bench.systems.baseline import Baseline
@@ -221,7 +221,7 @@ def _goals() -> list[Goal]:
         Goal("put", "`Client`, 1,000 in flight", writes(client), writes(Nats), 2),
         Goal("put", "the leader's `Peer`, 1,000 in flight", writes(peer), writes(Nats), 2),
         Goal("put", "a follower's `Peer`, 1,000 in flight", follower_writes(peer), writes(Nats), 2),
-        Goal("put", "`KeyValue.update`, 10 batches of 100 in flight", batches(client), writes(Nats)),
+        Goal("bulk", "`KeyValue.update`, 10 batches of 100 in flight", batches(client), writes(Nats)),
         *faster_than_both("callers", "32 connections, one call each", connections, client),
         *faster_than_both("callers", "32 processes, one call each", processes, client),
         *map(raw_log, (1, 64, 1024)),
@@ -249,7 +249,9 @@ def _goals() -> list[Goal]:
 GOALS = _goals()
 ROWS = [*dict.fromkeys(goal.row for goal in GOALS)]
 #: The rows of docs/performance.md. The others guide development, or repeat another table.
-_PUBLISHED_ROWS = [row for row in ROWS if row not in ("log", "failover", "flap", "cpu", "sequential")]
+_PUBLISHED_ROWS = [row for row in ROWS if row not in ("latency", "put", "log", "failover", "flap", "cpu", "sequential")]
+#: For these, the page shows only the ratio, because another table has the figure that they are compared with.
+_RELATIVE_ROWS = ("busy", "keys", "bulk", "machine")
 
 
 @scenario
@@ -260,7 +262,7 @@ _PUBLISHED_ROWS = [row for row in ROWS if row not in ("log", "failover", "flap",
 def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, docs: bool) -> None:
     """Measure zmqraft against its performance goals.
 
-    By default, all rows are measured. Systems that are not installed are skipped; see docs/performance.md.
+    By default, all rows are measured. Systems that are not installed are skipped; see bench/README.md.
     """
     if docs:
         if rows:
@@ -269,7 +271,7 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
         published = [goal for goal in GOALS if goal.row in rows]
         require_for_docs(figure.system for goal in published for figure in (goal.ours, goal.reference) if figure)
     environment = machine.describe(directory, rounds)
-    lines: list[list[str]] = []
+    lines: dict[Goal, list[str]] = {}
     others: set[str] = set()
     for row in dict.fromkeys(rows or ROWS):
         selected = [goal for goal in GOALS if goal.row == row]
@@ -278,14 +280,25 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
             others |= {
                 f"{each.name} {each.version()}" for each in run.clusters.values() if isinstance(each, ThirdParty)
             }
-        lines += [result(goal, samples) for goal in selected]
+        lines |= {goal: result(goal, samples) for goal in selected}
     header = ["benchmark", "zmqraft", "compared with", "ratio (range)", "goal", "result"]
     environment += f"\nCompared with {', '.join(sorted(others))}." if others else ""
-    print(f"{markdown_table(header, lines)}\n\n{environment}")
+    print(f"{markdown_table(header, lines.values())}\n\n{environment}")
     if docs:
-        # The goals guide development. Users only need the measurements.
-        table = markdown_table(header[:-2], [line[:-2] for line in lines])
-        replace_table(DOCS / "performance.md", f"{table}\n\n{environment}")
+        _publish(header, lines, environment)
+
+
+def _publish(header: Sequence[str], lines: Mapping[Goal, Sequence[str]], environment: str) -> None:
+    """Write the measurements to the manual. The goals only guide development."""
+    absolute = [line[:-2] for goal, line in lines.items() if goal.row not in _RELATIVE_ROWS]
+    replace_table(DOCS / "performance.md", f"{markdown_table(header[:-2], absolute)}\n\n{environment}")
+    relative = [
+        [name, str(goal.reference), "rate" if goal.ours.unit == "/s" else "time", quotient]
+        for goal, (name, _, _, quotient, *_) in lines.items()
+        if goal.row in _RELATIVE_ROWS
+    ]
+    table = markdown_table(["variant", "compared with", "measure", "ratio (range)"], relative)
+    replace_table(DOCS / "performance.md", table)
 
 
 def _measure(run: Run, selected: Sequence[Goal], rounds: int) -> dict[Figure, list[float]]:
@@ -307,21 +320,23 @@ def result(goal: Goal, samples: Mapping[Figure, Sequence[float]]) -> list[str]:
     """Return the cells of a goal's line in the table."""
     row, label, ours, reference, target = goal
     values = {figure: median(each) if figure.unit else sum(each) for figure, each in samples.items()}
-    actual, compared, ratio, unit = values.get(ours), "-", "-", ours.unit
+    actual, compared, quotient, unit = values.get(ours), "-", "-", ours.unit
     shown = "not measured" if actual is None else _shown(actual, ours)
     if reference is not None:
         other, unit = values.get(reference), ""
         compared = f"{reference}: {'not installed' if other is None else _shown(other, reference)}"
-        # Both figures of a round ran under a similar load, so each round has its own ratio.
-        ratios = [*map(operator.truediv, samples.get(ours, ()), samples.get(reference, ()))]
-        actual, ratio = (median(ratios), spread(ratios)) if ratios else (None, "-")
+        if actual is None or other is None:
+            actual = None
+        else:
+            actual /= other
+            quotient = ratio(samples[ours], samples[reference])
     limit = verdict = "-"
     if target is not None:
         sign, is_met = ("≥", operator.ge) if ours.unit == "/s" else ("≤", operator.le)
         limit = f"{sign} {target:g} {unit}".strip()
         if actual is not None:
             verdict = "met" if is_met(actual, target) else "missed"
-    return [f"{row}: {label}", shown, compared, ratio, limit, verdict]
+    return [f"{row}: {label}", shown, compared, quotient, limit, verdict]
 
 
 def _shown(value: float, figure: Figure) -> str:

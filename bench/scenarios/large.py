@@ -221,4 +221,4 @@ def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: in
     print(f"{table}\n\n{environment}")
     if docs:
         # The goals guide development. Users only need the measurements.
-        replace_table(DOCS / "sizing.md", f"{measurements}\n\n{environment}")
+        replace_table(DOCS / "performance.md", f"{measurements}\n\n{environment}")

@@ -15,7 +15,7 @@ from bench.harness import machine
 from bench.harness.cluster import KEYS, VALUE
 from bench.harness.loadgen import SECRET
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
-from bench.harness.report import DOCS, markdown_table, replace_table, spread
+from bench.harness.report import DOCS, markdown_table, ratio, replace_table
 from bench.harness.workloads import calls_per_s_of_threads
 from bench.systems.machines import Dictionary, MachineServer, blocking_peer
 from bench.systems.zmqraft import Embedded, Member
@@ -91,10 +91,11 @@ def _steps_table(directory: Path, rounds: int, seconds: float) -> str:
         rates = [
             [asyncio.run(_events_per_second(cluster.urls, *step, seconds)) for step in STEPS] for _ in range(rounds)
         ]
+    columns = [*zip(*rates, strict=True)]
     rows = []
     for position, (call_count, event_count) in enumerate(STEPS):
-        rate = median(each[position] for each in rates)
-        gain = spread([each[position] / each[position - 1] for each in rates], digits=1) if position else "-"
+        rate = median(columns[position])
+        gain = ratio(columns[position], columns[position - 1], digits=1) if position else "-"
         rows.append([f"{call_count:,}", f"{event_count}", f"{rate:,.0f}", gain])
     return markdown_table(["calls in flight", "events per entry", "events/s", "gain over the row above"], rows)
 

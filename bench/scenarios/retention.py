@@ -119,4 +119,4 @@ def long_log(directory: Path, mib: int, docs: bool) -> None:
     text = f"{markdown_table(_LONG_LOG_HEADER, rows)}\n\n{environment}"
     print(text)
     if docs:
-        replace_table(DOCS / "sizing.md", text)
+        replace_table(DOCS / "performance.md", text)

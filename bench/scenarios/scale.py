@@ -70,9 +70,11 @@ def scale(directory: Path, names: Sequence[str], seconds: float, docs: bool) -> 
         rows.append([SETUPS[name].label, *_measure(SETUPS[name], directory, seconds)])
         progress(", ".join(rows[-1]))
     header = ["setup", "writes", "leader's CPU time per write", "leader's peak memory", "failed calls", "elections"]
-    print(text := f"{markdown_table(header, rows)}\n\n{environment}")
+    print(f"{markdown_table(header, rows)}\n\n{environment}")
     if docs:
-        replace_table(DOCS / "sizing.md", text)
+        # The write rate only shows how many processes share the cores.
+        header, *rows = ([label, *costs] for label, _, *costs in (header, *rows))
+        replace_table(DOCS / "performance.md", f"{markdown_table(header, rows)}\n\n{environment}")
 
 
 def _measure(setup: Setup, directory: Path, seconds: float) -> list[str]:

@@ -8,17 +8,16 @@ from __future__ import annotations
 import asyncio
 import struct
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median, quantiles
 
-from bench import CHECKOUT
 from bench.harness import machine
 from bench.harness.cluster import require_for_docs
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import BenchError, Worker
-from bench.harness.report import DOCS, markdown_table, progress, replace_table, spread
+from bench.harness.report import DOCS, markdown_table, progress, ratio, replace_table
 from bench.systems.streams import TIMEOUT_S, JetStream, PlainLog, Read, Sender
 
 SMALL_SIZE = 128
@@ -27,13 +26,6 @@ LARGE_SIZE = 64 << 10
 _HEADER = struct.Struct("Qd")
 #: The subscribers, and the entries per second, of each measurement of the latency.
 _PACED_LOADS = {"1 subscriber": (1, 500), "100 subscribers": (100, 25)}
-_README_ROWS = (
-    "producing, 128 bytes",
-    "reading a backlog, 128 bytes",
-    "producing, 64 KiB",
-    "latency to 1 subscriber, median",
-    "latency to 100 subscribers, median",
-)
 
 Stream = PlainLog | JetStream
 #: The figures of one system in one round, by row.
@@ -148,13 +140,13 @@ def _measure(directory: Path, stream: Stream, seconds: float) -> Sample:
     return sample
 
 
-def _table(results: Mapping[str, Sequence[Sample]], rows: Iterable[str]) -> str:
+def _table(results: Mapping[str, Sequence[Sample]]) -> str:
     lines = []
-    for row in rows:
+    for row in results[PlainLog.name][0]:
         template = "{:,.1f} ms" if row.startswith("latency") else "{:,.0f}/s"
         columns = [[sample[row] for sample in samples] for samples in results.values()]
-        ratio = spread([ours / theirs for ours, theirs in zip(*columns, strict=True)]) if len(columns) > 1 else "-"
-        lines.append([row, *(template.format(median(column)) for column in columns), ratio])
+        quotient = ratio(columns[0], columns[1]) if len(columns) > 1 else "-"
+        lines.append([row, *(template.format(median(column)) for column in columns), quotient])
     return markdown_table(["streaming", *results, "ratio (range)"], lines)
 
 
@@ -183,8 +175,7 @@ def streaming(directory: Path, rounds: int, seconds: float, docs: bool) -> None:
         for stream in streams if number % 2 else reversed(streams):
             progress(f"round {number}: {stream.name}")
             results[stream.name].append(_measure(directory, stream, seconds))
-    text = f"{_table(results, results[PlainLog.name][0])}\n\n{environment}"
+    text = f"{_table(results)}\n\n{environment}"
     print(text)
     if docs:
         replace_table(DOCS / "performance.md", text)
-        replace_table(CHECKOUT / "README.md", _table(results, _README_ROWS))

@@ -157,7 +157,7 @@ def test_snapshot_latency(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_large(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.scenarios.large.DOCS", tmp_path)
-    (page := tmp_path / "sizing.md").write_text("| 1,500 keys, 0.2 s | zmqraft |\n\nOld machine.\n\n")
+    (page := tmp_path / "performance.md").write_text("| 1,500 keys, 0.2 s | zmqraft |\n\nOld machine.\n\n")
     status, output, errors = bench("large --keys 1500 --seconds 0.2 --in-flight 5 --docs")
     assert status == 0, errors
     assert len(re.findall(r"^\| .* \| +[≤≥] .* \| +(met|missed) \|$", output, re.M)) == 7

@@ -10,7 +10,7 @@ from bench.scenarios.goals import GOALS, result
 @pytest.mark.parametrize(
     ("row", "ours", "other", "expected"),
     [
-        ("put", [10, 3000, 9000], [1000, 1500, 1000], "3,000/s|NATS JetStream: 1,000/s|2.00 (0.01 to 9.00)|≥ 2|met"),
+        ("put", [10, 3000, 9000], [1000, 1500, 1000], "3,000/s|NATS JetStream: 1,000/s|3.00 (0.01 to 9.00)|≥ 2|met"),
         ("put", [1900], [1000], "1,900/s|NATS JetStream: 1,000/s|1.90 (1.90 to 1.90)|≥ 2|missed"),
         ("put", [2900], None, "2,900/s|NATS JetStream: not installed|-|≥ 2|-"),
         ("get", [3], [5], "3.00 ms|etcd: 5.00 ms|0.60 (0.60 to 0.60)|≤ 0.6|met"),

@@ -37,24 +37,24 @@ def test_reports_median_and_fraction_of_baseline() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "columns"),
+    "columns",
     [
-        ("comparison", "system | latency"),
-        ("performance", "benchmark | zmqraft"),
-        ("performance", "in flight | baseline"),
-        ("performance", "streaming | zmqraft"),
-        ("performance", "calls in flight | events per entry"),
-        ("sizing", "step | elapsed time"),
-        ("sizing", "item | bytes"),
-        ("sizing", "peak MiB with rows | snapshot"),
-        ("sizing", "operation | at 2 ms"),
-        ("sizing", "setup | writes"),
-        ("sizing", "1,000,000 keys, 180 s | zmqraft"),
+        "system | latency",
+        "benchmark | zmqraft",
+        "in flight | baseline",
+        "streaming | zmqraft",
+        "calls in flight | events per entry",
+        "step | elapsed time",
+        "item | bytes",
+        "peak MiB with rows | snapshot",
+        "operation | at 2 ms",
+        "setup | leader's CPU time per write",
+        "1,000,000 keys, 180 s | zmqraft",
     ],
 )
-def test_replaces_table_in_docs(tmp_path: Path, name: str, columns: str) -> None:
+def test_replaces_table_in_docs(tmp_path: Path, columns: str) -> None:
     page, new = tmp_path / "page.md", f"| {columns} |\n| --- | --- |\n| 1 | 2 |\n\nMeasured here."
-    before = (DOCS / f"{name}.md").read_text()
+    before = (DOCS / "performance.md").read_text()
     page.write_text(before)
     replace_table(page, new)
     head, found, tail = page.read_text().partition(f"\n\n{new}\n\n")
