@@ -1,4 +1,4 @@
-"""The comparison with other replicated key-value stores. See docs/comparison.md, "Speed".
+"""The comparison with other replicated key-value stores. See docs/performance.md, "Key-value stores".
 
 One asyncio client writes to the leader of three servers. Then it connects to a follower, and the leader is killed. With
 an embedded system, that server's own process makes the calls.
@@ -50,7 +50,7 @@ class Sample(NamedTuple):
 def compare(directory: Path, rounds: int, seconds: float, chart: Path, docs: bool) -> None:
     """Compare zmqraft with etcd, NATS and others.
 
-    Systems that are not installed are skipped; see docs/comparison.md, "Speed".
+    Systems that are not installed are skipped; see docs/performance.md, "Key-value stores".
     """
     if docs:
         require_for_docs(SYSTEMS.values())

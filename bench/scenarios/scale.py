@@ -1,4 +1,4 @@
-"""How the cost of a write grows with peers, observers, connections and overload. See docs/sizing.md, "Measurements".
+"""How the cost of a write grows with peers, observers, connections and overload. See docs/performance.md.
 
 All processes share one machine, so throughput falls whenever some are added. The leader's CPU time per write shows what
 would happen on separate machines.
