@@ -11,7 +11,7 @@ Each statement is atomic:
         client.apply(statement("INSERT INTO users (name) VALUES (?) RETURNING id", "Ada"))  # b'[[1]]'
         client.query(statement("SELECT * FROM users"))  # b'[[1, "Ada"]]'
 
-The database is inside the peer's data directory, so docs/operations.md and docs/backup.md apply as written:
+The database is inside the peer's data directory, so docs/recovery.md and docs/backup.md apply as written:
 
     zmqraft doctor -c cluster/cluster.yaml
     zmqraft backup -c cluster/cluster.yaml monday.backup

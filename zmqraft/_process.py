@@ -1,6 +1,6 @@
 """Helpers for what we share with the application's process: forks, the exit, signals, threads and the collector.
 
-docs/configuration.md, "Process-wide side effects", lists what the application can notice.
+docs/process.md, "Process-wide side effects", lists what the application can notice.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An embedded peer shares its process with an application (docs/configuration.md, "Process-wide side effects")."""
+"""An embedded peer shares its process with an application (docs/process.md, "Process-wide side effects")."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def test_description_has_no_relative_links(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
 
     assert metadata["Description-Content-Type"] == "text/markdown"
-    assert "docs/speed.svg" in relative_targets(readme)
+    assert "docs/tutorial.md" in relative_targets(readme)
     assert relative_targets(description) == []
     assert "Tutorial (`docs/tutorial.md`)" in description
     # The code blocks are unchanged.

@@ -14,7 +14,7 @@ STALL_DELAY: Final = 4.0
 #: What the log and `zmqraft doctor` advise for the status field ``diverged``.
 DIVERGENCE_REMEDY: Final = (
     "Unless a release has changed these results on purpose, stop the writes, and follow "
-    'docs/troubleshooting.md, "Replicas have diverged". The alarm stays until you run zmqraft alarm clear'
+    'docs/log-deploys.md, "Replicas have diverged". The alarm stays until you run zmqraft alarm clear'
 )
 #: The remedy for `Rejection.WRONG_STATE_MACHINE`.
 STATE_MACHINE_REMEDY = (

@@ -1,7 +1,7 @@
 """What happens to pending updates at the end of a ``with`` block or of the process.
 
 Producers follow the same rules as the futures of clients and peers.
-See docs/configuration.md, "Pending updates at exit".
+See docs/log-clients.md, "Pending updates at exit".
 """
 
 from __future__ import annotations

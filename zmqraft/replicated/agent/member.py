@@ -536,7 +536,7 @@ class Member(HostedMachine):
         self._host.transfer_leadership(target, now, f"the replica of {self._id} has failed", is_planned=False)
 
     def status(self) -> dict[str, Any]:
-        """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
+        """Return the fields in docs/status.md. They must not contain application data."""
         store = self.local_copy.state.store
         definitions = self._catalog.definitions
         schemas = {name: read_schema(store.spaces, name) for name in definitions}

@@ -1,4 +1,4 @@
-"""Creates and binds listening sockets. URLs may contain host names; see docs/configuration.md, "Host names"."""
+"""Creates and binds listening sockets. URLs may contain host names; see docs/process.md, "Host names"."""
 
 from __future__ import annotations
 

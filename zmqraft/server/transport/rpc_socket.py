@@ -187,7 +187,7 @@ class ZmqRpcSocket(OutgoingConnection):
             logger.warning("the peer at %s", self.explain(failure))
 
     def status(self, now: float) -> dict[str, Any]:
-        """Return the link's state and last failure at the monotonic time ``now``; see docs/monitoring.md, "Status"."""
+        """Return the link's state and last failure at the monotonic time ``now``; see docs/status.md."""
         failure = self.failure
         since = self._down_since
         is_overdue = self._sent_at > self._unanswered_since + _REPORT_AFTER_S

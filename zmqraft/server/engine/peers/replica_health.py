@@ -53,7 +53,7 @@ class ReplicaHealth:
         self._denied_at = now
 
     def status(self, last_applied: int, now: float) -> dict[str, Any]:
-        """Describe this read replica; see docs/monitoring.md, "Status"."""
+        """Describe this read replica; see docs/status.md."""
         catch_up = self._catch_up
         problem = self._outage(now)
         delay = catch_up.feed_delay(now)
