@@ -81,6 +81,15 @@ class RaftCache(BaseCache):
 
     Every method raises `~zmqraft.errors.RequestError` if the cluster does not respond in time.
 
+    - ``add``, ``incr``, ``decr``, ``set_many`` and ``delete_many`` are atomic, as are their async versions. ``incr``
+      keeps the expiry time, and works on integers of up to 1,024 bits.
+    - Values are pickled, and signed together with their key, so other clients of the cluster cannot run code in your
+      site. A value with a bad signature is a miss. Integers are neither pickled nor signed, because the leader
+      increments them. Nothing is encrypted at rest.
+    - Session keys are hashed, so a reader of the cluster or of a backup cannot take over a session. Cache keys over 250
+      bytes are hashed, too.
+    - One call can write or return up to 8 MiB. Beyond that, it raises an error.
+
     Args:
         location: The ``LOCATION`` of the cache: ``"env"``, ``"local:DIR"`` or ``"memory"``.
         params: Its other settings. ``OPTIONS`` may contain ``timeout``, the time limit of each call in seconds.
@@ -237,6 +246,10 @@ class SessionStore(cache_sessions.SessionStore):
     """Django's cache session engine, except that an outage logs nobody out, and no request can undo a logout.
 
     Select it with ``SESSION_ENGINE = "zmqraft.contrib.django"``.
+
+    When the cache is unavailable, Django's engine logs the user out, whereas this engine fails the request. Django's
+    engine can also undo a logout: a request that is still running can save the session again, which logs the user back
+    in. With this engine, that request fails, and the user stays logged out.
     """
 
     def load(self) -> Any:

@@ -363,6 +363,9 @@ class Locking(LockingBase):
         else has the lock, or a `~zmqraft.errors.RequestTimeoutError` if the cluster is unavailable. It can also raise
         the other errors of ``apply``.
 
+        An attempt that times out or is cancelled leaves the queue, or expires after ``ttl`` if it cannot reach the
+        cluster. An abandoned lock is released, as after Ctrl-C, or if you call ``__enter__`` and drop the object.
+
         Args:
             name: The name of the lock.
             ttl: The time, in seconds or as a timedelta, after which the lock of a dead holder is released, from 0.1 to

@@ -160,7 +160,8 @@ class JobQueue(Replicated, Generic[_T]):
                 with job:
                     send(job.payload)
 
-    The type parameter is optional. It registers the classes of the payloads, like ``types=`` does.
+    The type parameter is optional. It registers the classes of the payloads, like ``types=`` does. At run time, `put`
+    does not check a payload against the type parameter; only a static type checker does.
     """
 
     def __init__(self) -> None:
@@ -259,8 +260,18 @@ class JobQueue(Replicated, Generic[_T]):
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
 
         Run each job in a ``with job:`` block, which reports its outcome; see `Delivery`. The worker waits for jobs
-        without polling, and continues after an outage. It pauses while its code has another version than the data.
-        If it cannot decode a job, it leaves that job to other workers. Neither case uses up an attempt.
+        without polling, and continues after an outage. Other failures are handled as follows:
+
+        - If the worker dies, is cut off, holds the GIL, or blocks its event loop, the attempt fails after ``ttl``.
+        - If the block hangs, the attempt fails after the job's ``timeout``, if it has one. The block keeps running.
+        - If the cluster is unavailable, the worker keeps its job. That time does not count toward the ``timeout``.
+        - If the worker's code and the data have different versions, as during an upgrade, the job returns to the queue
+          without using up an attempt. The worker pauses for a second, and tries again. The pause doubles each time, up
+          to 30 seconds.
+        - If the worker cannot decode a payload, the job is set aside for other workers, without using up an attempt.
+
+        Every worker, even an idle one, renews a lease four times per ``ttl``, and each renewal is a write to the
+        cluster. With the default ``ttl`` of 10 seconds, 1,000 workers make 400 writes per second.
 
         Args:
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
