@@ -38,7 +38,10 @@ class ClientOptions:
             makes progress, so it detects an unresponsive peer even on a slow network. None means no limit.
         rpc_timeout: The timeout for one peer's reply. When it expires, the client searches for the leader (a
             single-peer client reconnects) and retries all pending requests. After a fifth of this time, the client
-            starts polling the other peers, and fails over as soon as a peer reports a new leader.
+            starts polling the other peers, and fails over as soon as a peer reports a new leader. On a slow link, the
+            client extends the wait. For example, if connecting to the peer took 0.3 seconds, it waits 0.3 seconds
+            longer. Time spent transferring a large message does not count toward the wait. If requests to the same
+            leader keep timing out, the client doubles the wait.
         election_grace_delay: The delay before all peers are probed again if no leader was found.
         heartbeat_interval: The interval between configuration requests to the leader, which keep an idle client up to
             date. With 0, the interval is 10 seconds, and a client connects only for its first request.
