@@ -48,8 +48,17 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
 
     Prints the id, the state, the due time or lease, the command with its arguments, and the last error. A timer is
     "scheduled" until its first attempt, "retrying" after its command has raised an exception, and "failed" once it is
-    no longer retried. It is "waiting" if the code of the leader cannot run it, or if it needs space.
+    no longer retried. It is "waiting" if the code of the leader cannot run it, or if it needs disk space or quota.
     Requires the reader role.
+
+    A retrying timer is retried for about three minutes. For a failed timer, fix the cause, check that the call still
+    makes sense for the current data, and run 'zmqraft timers retry'. If the call is no longer needed, run
+    'zmqraft timers cancel'. Until then, the timer is kept, and counts toward the quota.
+
+    A waiting timer is kept without a time limit. Free space, deploy code that can run the timer, or cancel it.
+    The timer of a JobQueue or KeyValue cannot be cancelled.
+
+    A scheduled timer that is overdue probably belongs to an object that waits for an upgrade.
     """
     with open_state(cluster, backup, partial(_load, states=states)) as store:
         selected = [each for each in _timers_of(store) if not states or each.state in states]
