@@ -15,9 +15,9 @@ import click
 
 from bench import CHECKOUT
 from bench.harness import machine
-from bench.harness.options import POSITIVE, rounds_option, scenario
+from bench.harness.options import POSITIVE, docs_option, rounds_option, scenario
 from bench.harness.processes import BenchError, Process, run
-from bench.harness.report import markdown_table, spread
+from bench.harness.report import DOCS, markdown_table, replace_table, spread
 from support.command import free_url, write_config
 from zmqraft.client import ZmqRaftClient
 
@@ -77,7 +77,8 @@ def _restore(config: Path, backup: Path, event_count: int) -> tuple[float, float
 @scenario
 @click.option("--events", type=POSITIVE, default=200_000, help="The number of events, each of 200 bytes.")
 @rounds_option(default=3)
-def restore(directory: Path, events: int, rounds: int) -> None:
+@docs_option
+def restore(directory: Path, events: int, rounds: int, docs: bool) -> None:
     """Restore examples/event_store.py on three peers, and time its first answer.
 
     One backup has only log entries, because automatic snapshots are off. The other follows `zmqraft snapshot`.
@@ -101,4 +102,6 @@ def restore(directory: Path, events: int, rounds: int) -> None:
         command_s, answer_s = zip(*(_restore(config, backup, events) for _ in range(rounds)), strict=True)
         size = f"{backup.stat().st_size >> 20:,} MiB"
         rows.append([name, f"{replayed:,}", size, spread(command_s, 1), spread(answer_s, 1)])
-    print(f"{markdown_table(_HEADER, rows)}\n\n{environment}")
+    print(text := f"{markdown_table(_HEADER, rows)}\n\n{environment}")
+    if docs:
+        replace_table(DOCS / "performance.md", text)

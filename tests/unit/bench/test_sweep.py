@@ -42,6 +42,7 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         "system | latency",
         "benchmark | zmqraft",
         "variant | compared with",
+        "the backup has | appends to replay",
         "in flight | baseline",
         "streaming | zmqraft",
         "calls in flight | events per entry",
