@@ -92,7 +92,7 @@ def test_authorize(config: Path) -> None:
 @pytest.mark.quick
 def test_healthy_replica_is_shown(cluster: SteadyCluster, config: Path) -> None:
     status = run_command("status", "-c", config)
-    assert (status.returncode, status.stderr.count(b"\n")) == (0, 2), status.stderr
+    assert (status.returncode, status.stderr.count(b"\n")) == (0, 1), status.stderr
     assert b"Read replicas: d lags by 0 entries." in status.stderr
     assert [line.split()[2] for line in status.stdout.splitlines()[1:]] == [b"leader", b"replica"]
     a, d = records("status", "-c", config)

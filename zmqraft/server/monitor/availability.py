@@ -23,7 +23,7 @@ CONTACT_AGE_MAX_S: Final = 3.0
 #: Recovery is only a last resort, because it would split the cluster if the missing members were merely unreachable.
 _LAST_RESORT: Final = "Only if that data is permanently lost, see: zmqraft data recover --help"
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
-#: After these failures of a connection, no working peer can be at its address.
+#: After these failures, the host has responded, but no working peer has. Only a rejecting firewall could fake that.
 _DOWN: Final = (Failure.REFUSED, Failure.LOST, Failure.NO_HANDSHAKE, Failure.HUNG_UP)
 #: These failures occur before a peer sees the credentials.
 _NO_CONNECTION: Final = (*_DOWN, Failure.UNRESOLVED, Failure.TIMED_OUT)
