@@ -42,7 +42,7 @@ DEFAULT_SEEDS = range(24)
 SEEDS = range(int(_FIRST or 0), int(_FIRST or 0) + int(_COUNT or len(DEFAULT_SEEDS)))
 STEP_COUNT = 60
 QUOTA = 60_000
-#: The fractions of the quota from which new jobs, other commands and timers are refused (troubleshooting.md).
+#: The fractions of the quota from which new jobs, other commands and timers are refused (sizing.md).
 JOB_USAGE_MAX = 0.9
 COMMAND_USAGE_MAX = 1.0
 TIMER_USAGE_MAX = 1.1
@@ -62,7 +62,7 @@ class Reason(NamedTuple):
     error: type[Exception]
 
 
-# recovery.md, "Disk full", and troubleshooting.md, "The quota is full".
+# recovery.md, "Disk full", and sizing.md, "When the quota is full".
 DISK_FULL = Reason("the disk is full", DiskFullError)
 QUOTA_FULL = Reason("the quota is full", QuotaExceededError)
 # upgrades.md, "What your application sees during an upgrade": code only ever sees data of its own version.

@@ -364,7 +364,7 @@ class Locking(LockingBase):
         the other errors of ``apply``.
 
         An attempt that times out or is cancelled leaves the queue, or expires after ``ttl`` if it cannot reach the
-        cluster. An abandoned lock is released, as after Ctrl-C, or if you call ``__enter__`` and drop the object.
+        cluster. A lock is also released if you abandon it, such as by Ctrl-C, or by dropping it after ``__enter__``.
 
         Args:
             name: The name of the lock.
