@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from golden import app
+from golden import app, typed
 from golden.app import Office, Seat, Till
 from support.virtual.executors import NO_DATA
 from support.virtual.inline_cluster import InlineCluster, InlineMember
@@ -126,6 +126,15 @@ def write_history() -> GoldenCluster:
     return cluster
 
 
+def write_typed_history() -> GoldenCluster:
+    """Run a short history with the declared types that the early build of 0.2.0 does not record."""
+    cluster = GoldenCluster(app.catalog(Accounts=typed.Accounts()))
+    cluster.objects.apply(typed.Accounts.register, typed.USER, typed.LOGIN)
+    # The snapshot is taken between two fragments.
+    cluster.objects.apply(Office.insert, 0, "." * 5000)
+    return cluster
+
+
 def _deploys(cluster: GoldenCluster) -> None:
     cluster.restart(app.catalog(Ledger=app.BrokenLedger()))
     cluster.term += RECOVERY_TERM_MARGIN
@@ -153,7 +162,7 @@ def _failed_timers(cluster: GoldenCluster) -> None:
     give_up = timers.give_up
 
     def give_up_and_evict(writes: WriteSet, *args: Any) -> None:
-        """Write what zmqraft 0.2.0 writes when its list of failed timers is full."""
+        """Write what the early build of 0.2.0 writes when its list of failed timers is full."""
         give_up(writes, *args)
         failed = writes.space(timers.FAILED)
         if failed.length > 1:

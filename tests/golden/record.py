@@ -222,6 +222,7 @@ def record(directory: Path) -> None:
     cluster = history.write_history()
     files.write_plain_directory(directory / "plain")
     files.write_objects_directory(directory / "objects", cluster.entries)
+    files.write_objects_directory(directory / "typed", history.write_typed_history().entries, files.POINTS)
     (directory / "objects.backup").write_bytes(files.backup(cluster.entries))
     with tempfile.TemporaryDirectory() as scratch:
         for name, samples in {
