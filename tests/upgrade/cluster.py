@@ -23,8 +23,8 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import split_key
 
 APP = program("upgraded_app")
-#: These findings come from the load of the machine, the crashes of the test, or the mix of releases.
-_HARMLESS_FINDINGS = {"slow disk", "slow command", "disk filling", "many elections", "old version"}
+#: These findings come from the load of the machine, or the crashes of the test.
+_HARMLESS_FINDINGS = {"slow disk", "slow command", "disk filling", "many elections"}
 #: The command that runs a peer of each layer.
 LAYERS = {"log": ("run",), "state_machine": ("run", "--state-machine", f"{APP}:Words"), "objects": ("kv", "run")}
 REPLICA = "4"
@@ -87,16 +87,16 @@ class UpgradedCluster(ProcessCluster):
         return release.run(*arguments, "-c", self.config, "--timeout", str(WAIT_TIMEOUT_S))
 
     def diagnose(self, release: Release) -> None:
-        """Check that a release's ``doctor`` understands every peer, and finds nothing wrong with the cluster."""
+        """Check that a release's ``doctor`` understands every peer, and finds nothing wrong but the mix of releases."""
 
         def is_healthy() -> bool:
             options = ("--json", "-c", self.config, "--timeout", str(WAIT_TIMEOUT_S))
             result = run_process(*ZMQRAFT, "doctor", *options, env=release.env)
             print(result)
             kinds = {json.loads(line)["problem"] for line in result.stdout.splitlines()}
-            return result.returncode == (1 if kinds else 0) and kinds <= _HARMLESS_FINDINGS
+            return result.returncode == 1 and kinds - _HARMLESS_FINDINGS == {"old version"}
 
-        wait_for(is_healthy, f"a clean diagnosis by the {release.name} release")
+        wait_for(is_healthy, f"the {release.name} release to diagnose only an old version")
 
     def restart(self, peer_id: str, release: Release, *, is_wiped: bool = False) -> None:
         """Restart a peer, which misses some writes."""

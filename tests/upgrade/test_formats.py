@@ -7,8 +7,6 @@ import json
 import shutil
 from pathlib import Path
 
-import pytest
-
 from upgrade.releases import NEW, Release
 from upgrade.upgrade_steps import Name, require_steps
 
@@ -42,12 +40,14 @@ def test_samples_are_only_extended(old: Release, tmp_path: Path) -> None:
     require_steps(broken, old)
 
 
-@pytest.mark.parametrize("name", ["plain", "objects/local"])
-def test_data_directory_is_read_alike(name: str, old: Release, tmp_path: Path) -> None:
-    directory = shutil.copytree(old.root / GOLDEN / name, tmp_path / "data")
-    NEW.run("data", "verify", directory)
-    for path in (directory, directory / "snap", directory / "raft.pers"):
-        assert_same_values(old, "data", "dump", "--json", path)
+def test_data_directories_are_read_alike(old: Release, tmp_path: Path) -> None:
+    golden = shutil.copytree(old.root / GOLDEN, tmp_path / "data")
+    directories = [path.parent for path in golden.rglob("raft.pers")]
+    assert len(directories) >= 2
+    for directory in directories:
+        NEW.run("data", "verify", directory)
+        for path in (directory, directory / "snap", directory / "raft.pers"):
+            assert_same_values(old, "data", "dump", "--json", path)
 
 
 def test_backup_is_read_alike(old: Release) -> None:

@@ -35,6 +35,12 @@ STATUS_OBJECTS = [
 ]
 
 
+def test_version_is_new(old: Release) -> None:
+    """Otherwise, ``doctor`` would miss a half-upgraded cluster."""
+    code = "import zmqraft; print(zmqraft.__version__)"
+    assert NEW.python("-c", code) != old.python("-c", code), "raise the version in pyproject.toml and constants.py"
+
+
 def test_api(old: Release) -> None:
     # The recorded file of this tree may be out of date.
     new_record = NEW.python("-m", "support.docs.public_api")
@@ -74,20 +80,24 @@ def table_rows(text: str) -> Iterator[tuple[str, str]]:
             yield names[0].rpartition(".")[0] + name if name.startswith(".") else name, second.strip(" `")
 
 
-@pytest.mark.parametrize("page", ["configuration.md", "monitoring.md"])
-def test_tables_of_names(page: str, old: Release) -> None:
-    """This covers the variables, metrics and status fields that the other tests do not bring about."""
+@pytest.mark.parametrize(
+    ("page", "count_min"), [("configuration.md", 10), ("settings.md", 50), ("metrics.md", 50), ("status.md", 50)]
+)
+def test_tables_of_names(page: str, count_min: int, old: Release) -> None:
+    """This covers the variables, settings, metrics and status fields that the other tests do not bring about."""
     pages = [path.read_text(encoding="utf-8") for path in (NEW.root / "docs").glob("*.md")]
     documented = {name for text in pages for name, _ in table_rows(text)}
     names = {name for name, _ in table_rows(old.read(f"docs/{page}"))}
-    assert len(names) > 50
+    assert len(names) > count_min
     require_steps({Name((name,), f"in the tables of docs/{page}") for name in names - documented}, old)
 
 
 def test_settings(old: Release) -> None:
     """A configuration file may spell out each default of the previous release."""
-    section = old.read("docs/configuration.md").partition("\n## Settings\n")[2].partition("\n## ")[0]
-    defaults = {name: json.loads(default) for name, default in table_rows(section) if default}
+    # That table has the keys of an item of `peers`.
+    page = re.sub(r"<!-- table: address -->.*?\n## ", "", old.read("docs/settings.md"), flags=re.DOTALL)
+    # A default may be followed by its meaning, as in "`5000` (5 s)".
+    defaults = {name: json.loads(text.partition("`")[0]) for name, text in table_rows(page) if text != "required"}
     assert len(defaults) > 50
     broken = []
     for name, default in defaults.items():
