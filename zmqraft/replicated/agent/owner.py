@@ -28,6 +28,7 @@ from zmqraft._process import call_after_fork
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import split_key
 from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec.wrappers import own_members
 from zmqraft.server.runtime.parts import describe_holder
 
 with contextlib.suppress(ImportError):
@@ -218,7 +219,7 @@ def _function_parts(function: FunctionType, packages: set[str]) -> Iterator[obje
 def _class_parts(cls: type) -> Iterator[object]:
     """Yield the bases of a class, and the names and values of its methods, public attributes and constants."""
     yield from cls.__bases__
-    for name, member in [*vars(cls).items()]:
+    for name, member in own_members(cls).items():
         if callable(member) or not name.startswith("_") or name.isupper():
             yield from (name, member)
 

@@ -5,56 +5,31 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import inspect
 import pickle
 import uuid
-from collections import deque, namedtuple
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-import attrs
 import pydantic
 import pytest
 from django.utils.functional import cached_property as django_cached_property
 
+from support.value_classes import REQUIRED, make_class, replaced
 from support.virtual.executors import Leader, view_of
-from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
+from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, query, timer_arguments, unknown_fields
 from zmqraft.replicated.agent.hosting import catalog_of
 from zmqraft.replicated.agent.owner import code_digest
 from zmqraft.replicated.caller.calls import Callee
 from zmqraft.replicated.messages import decode_result
-from zmqraft.replicated.store.codec import Codec, origins
+from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.view import QueryView
 
 WITH_DICT = ["dataclass", "attrs", "model"]
 WITHOUT_DICT = ["slots", "attrs slots", "tuple"]
 KINDS = WITH_DICT + WITHOUT_DICT
-REQUIRED: Any = ...
-
-
-def make_class(kind: str, name: str, /, **defaults: Any) -> Any:
-    """Return a class with some fields. Those that are `REQUIRED` must come first."""
-    optional = {key: each for key, each in defaults.items() if each is not REQUIRED}
-    if kind == "tuple":
-        return namedtuple(name, defaults, defaults=optional.values())
-    if kind == "model":
-        fields: dict[str, Any] = {key: (Any, each) for key, each in defaults.items()}
-        return pydantic.create_model(name, **fields)
-    if kind.startswith("attrs"):
-        fields = {key: attrs.field(default=optional.get(key, attrs.NOTHING)) for key in defaults}
-        return attrs.make_class(name, fields, slots="slots" in kind)
-    specs: list[Any] = [(key, Any, optional[key]) if key in optional else key for key in defaults]
-    return dataclasses.make_dataclass(name, specs, slots=kind == "slots")
-
-
-def replaced(value: Any, **changes: Any) -> Any:
-    """Return a changed copy, in the way that is usual for the kind of class."""
-    if isinstance(value, tuple):
-        return value._replace(**changes)  # type: ignore[attr-defined]
-    if isinstance(value, pydantic.BaseModel):
-        return value.model_copy(update=changes)
-    if attrs.has(type(value)):
-        return attrs.evolve(value, **changes)
-    return dataclasses.replace(value, **changes)
 
 
 def app(body: Callable[[Any, Any], Any] = lambda *_: None, upgrade: Callable[[Any], Any] | None = None) -> Any:
@@ -78,6 +53,10 @@ def app(body: Callable[[Any, Any], Any] = lambda *_: None, upgrade: Callable[[An
         @command
         def run(self, value: Any = None) -> Any:
             return body(self, value)
+
+        @query
+        def ask(self) -> Any:
+            return body(self, None)
 
         @command
         def store(self, value: Any) -> None:
@@ -217,11 +196,13 @@ def test_subclass_can_cache_values_in_its_dict() -> None:
     assert (refund.by_django, refund.by_hand()) == (12, 12)
 
 
-def test_reading_a_subclass_leaves_the_digest_of_the_code() -> None:
+def test_subclass_is_guarded_only_once_it_is_read_and_keeps_its_digest() -> None:
     cls = dataclasses.make_dataclass("Refund", ["fee"], bases=(Charge,))
     cls.__module__ = __name__
     codec = Codec(owners=[], types=[cls])
     digest = code_digest(cls)
+    assert codec.decode(codec.encode(cls(10, 2))).fee == 2
+    assert "__setattr__" not in vars(cls)
     assert codec.decode(codec.encode(cls(10, 2)), is_frozen=True).fee == 2
     Codec(owners=[], types=[cls])
     assert code_digest(cls) == digest
@@ -298,13 +279,13 @@ def test_unknown_field_survives_move(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
-def test_unknown_field_survives_copy_only_with_a_dict(kind: str, duplicate: Callable[[Any], Any]) -> None:
+def test_unknown_field_survives_copy(kind: str, duplicate: Callable[[Any], Any]) -> None:
     def edit(self: Any, _: Any) -> None:
         self.table[2] = duplicate(self.table[1])
         self.keys.put("other", duplicate(self.keys["key"]))
 
     code = (rollback := Rollback(kind)).after(edit)
-    assert code.table[2] == code.keys["other"] == rollback.New(user="ada", paid=kind in WITH_DICT)
+    assert code.table[2] == code.keys["other"] == rollback.New(user="ada", paid=True)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -344,40 +325,6 @@ def test_result_has_the_unknown_field_that_replace_has_kept() -> None:
     assert call(leader, rollback.New, "run") == rollback.New(user="bob", paid=True)
 
 
-def test_shared_replacement_keeps_the_unknown_field_only_where_it_was_read() -> None:
-    def edit(self: Any, _: Any) -> None:
-        assert self.plain.user == "ada"
-        self.plain = self.table[1] = constant
-
-    old = dataclasses.make_dataclass("Hold", ["user"], frozen=True)
-    constant = old("bob")
-    rollback = Rollback("dataclass")
-    code = read(run(edit, rollback.store, old), rollback.New)
-    assert (code.plain.paid, code.table[1].paid, unknown_fields(constant)) == (True, False, {})
-
-
-def test_mutable_replacement_cannot_be_in_two_places() -> None:
-    def edit(self: Any, _: Any) -> None:
-        self.plain = self.table[1] = replaced(self.plain, user=self.table[1].user)
-
-    with pytest.raises(ValueError, match="two places"):
-        Rollback("dataclass").after(edit)
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_write_after_a_delete_resets_unknown_field(kind: str) -> None:
-    def overwrite(self: Any, _: Any) -> None:
-        self.table[1] = rollback.Old(user=self.table.pop(1).user)
-        self.queue.append(rollback.Old(user=self.queue.pop().user))
-        hold = rollback.Old(user=self.keys["key"].user)
-        self.keys.delete("key")
-        self.keys.put("key", hold)
-
-    rollback = Rollback(kind)
-    code = rollback.after(overwrite)
-    assert code.table[1] == code.queue[0] == code.keys["key"] == rollback.New(user="ada", paid=False)
-
-
 @pytest.mark.parametrize("kind", KINDS)
 def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> None:
     def swap(self: Any, _: Any) -> None:
@@ -389,123 +336,84 @@ def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> 
     assert code.table == {1: rollback.New(user="bob", paid=False), 2: rollback.New(user="ada", paid=True)}
 
 
-def cards_after(source: str, kind: str = "dataclass", count: int = 2) -> dict[str, str]:
-    """Run a command of code whose tickets have no card, and return the card of each user's ticket."""
-    old = make_class(kind, "Ticket", user=REQUIRED, seat=REQUIRED)
-    new = make_class(kind, "Ticket", user=REQUIRED, seat=REQUIRED, card="")
-
-    def fill(self: Any, _: Any) -> None:
-        self.plain = new(user="plain", seat=0, card="plain")
-        self.keys.put("key", new(user="key", seat=0, card="key"))
-        for seat in range(1, count + 1):
-            self.table[seat] = new(user=f"table {seat}", seat=seat, card=f"table {seat}")
-            self.queue.append(new(user=f"queue {seat}", seat=seat, card=f"queue {seat}"))
-
-    def edit(self: Any, _: Any) -> None:
-        exec(source, {"self": self, "t": self.table, "q": self.queue, "new": replaced, "Ticket": old, "Table": Table})
-
-    code = read(run(edit, run(fill, Store({}), new), old), new)
-    return {each.user: each.card for each in (code.keys["key"], *code.table.values(), *code.queue, code.plain)}
+@pytest.mark.parametrize("kind", KINDS)
+def test_result_of_a_query_has_the_unknown_field_of_its_original(kind: str) -> None:
+    rollback = Rollback(kind)
+    leader = Leader(app(lambda self, _: replaced(self.plain, user="bob")), rollback.store, types=[rollback.Old])
+    catalog = leader.services.catalog
+    view = QueryView(catalog, leader.store, leader.wall_seconds, b"")
+    result = view.invoke(catalog.queries["App.ask"], Codec(owners=[]).encode({}))
+    data, _ = view.scope.encode_result(result)
+    assert Codec(owners=[], types=[rollback.New]).decode(data) == rollback.New(user="bob", paid=True)
 
 
-@pytest.mark.parametrize("kind", ["dataclass", "slots"])
-@pytest.mark.parametrize(
-    ("source", "user"),
-    [
-        ("t[1], t[2] = new(t[2], seat=1), new(t[1], seat=2)", "table 2"),
-        ("t[1]; t[1] = new(t.pop(2), seat=1)", "table 2"),
-        ("t[1]; t.pop(2); t[1] = Ticket('table 2', 1)", "table 2"),
-        ("old = t[1]; t[1] = Ticket('eve', 1); t[2]; t[2] = new(old, seat=2)", "table 1"),
-        ("q.append(t[1]); t[1] = Ticket('eve', 1)", "eve"),
-        ("old = t[1]; t[1] = Ticket('eve', 1); q.append(old)", "eve"),
-        ("q.append(new(self.plain, seat=9)); self.plain = Ticket('eve', 5)", "eve"),
-        ("t[3] = new(t[1], seat=3); t[1] = Ticket('eve', 1)", "eve"),
-        ("self.keys['key']; t[3] = new(t[1], seat=3); t[1] = Ticket('eve', 1)", "eve"),
-        ("t.pop(2); t[3] = new(t[1], seat=3); t[1] = Ticket('eve', 1)", "eve"),
-        ("q.pop(); t[3] = new(t[1], seat=3); t[1] = Ticket('eve', 1)", "eve"),
-        ("self.table = Table({1: Ticket('eve', t[1].seat)})", "eve"),
-        ("q[0], q[1] = new(q[1]), new(q[0])", "queue 1"),
-        ("self.plain; self.plain = new(t[2])", "table 2"),
-        ("self.plain; self.plain = new(self.keys['key'])", "key"),
-        ("self.plain; self.plain = None; self.plain = Ticket('eve', 0)", "eve"),
-        ("t[1]; t[1] = None; t[1] = Ticket('eve', 1)", "eve"),
-        ("q[0]; q[0] = None; q[0] = Ticket('eve', 1)", "eve"),
-    ],
-)
-def test_new_instance_does_not_get_the_unknown_field_of_another(source: str, user: str, kind: str) -> None:
-    assert cards_after(source, kind)[user] == ""
+@pytest.mark.parametrize("slots", [False, True])
+def test_only_the_result_of_replace_gets_the_unknown_field(slots: bool) -> None:
+    """Its arguments are of the same class, and so is an instance that its constructor builds."""
 
+    @dataclasses.dataclass(slots=slots)
+    class Hold:
+        user: Any
+        depth: dataclasses.InitVar[int] = 0
 
-@pytest.mark.parametrize("items", ["t.items()", "list(t.items())"])
-@pytest.mark.parametrize("seat", ["each.seat + 1", "1"])
-def test_loop_that_replaces_every_item_keeps_their_unknown_fields(items: str, seat: str) -> None:
-    cards = cards_after(f"for key, each in {items}: t[key] = new(each, seat={seat})", count=300)
-    assert list(cards.values()) == list(cards)
-
-
-def test_replacement_keeps_its_unknown_field_beside_an_archived_copy() -> None:
-    cards = cards_after("q.appendleft(new(self.plain, seat=9)); self.plain = new(self.plain, seat=5)")
-    assert cards["plain"] == "plain"
-
-
-@pytest.mark.parametrize(
-    ("source", "card"),
-    [
-        ("t[1] = new(t[1], seat=5000); self.plain = Audit(1000)", "card"),
-        ("seat = t[1].seat; t[1] = new(t[1], seat=5000); self.plain = Audit(seat)", "card"),
-        ("t[2] = new(t[1], seat=2); t[1] = Ticket(99, 1000)", ""),
-        ("t[2] = new(t[1], user=8); t[1] = Ticket(7, 1)", ""),
-    ],
-)
-def test_only_a_further_instance_of_the_class_casts_doubt_on_a_replacement(source: str, card: str) -> None:
-    old = make_class("dataclass", "Ticket", user=REQUIRED, seat=REQUIRED)
-    new = make_class("dataclass", "Ticket", user=REQUIRED, seat=REQUIRED, card="")
-    audit = make_class("dataclass", "Audit", seat=REQUIRED)
+        def __post_init__(self, depth: int) -> None:
+            if depth:
+                self.user = [self.user, Hold("built")]
 
     def edit(self: Any, _: Any) -> None:
-        exec(source, {"self": self, "t": self.table, "new": replaced, "Ticket": old, "Audit": audit})
-
-    store = run(lambda self, _: self.table.update({1: new(7, 1000, "card")}), Store({}), new, audit)
-    assert read(run(edit, store, old, audit), new, audit).table[1].card == card
-
-
-def test_scan_compares_no_instances(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Indexing each instance as it is read would make a scan of a large table exceed the command timeout."""
-    monkeypatch.delattr(origins, "_traits")
-    assert cards_after("t[1] = new(t[1], seat=sum(each.seat for each in t.values()))")["table 1"] == "table 1"
-
-
-def test_scan_tracks_no_instances_of_an_unchanged_class(monkeypatch: pytest.MonkeyPatch) -> None:
-    old, new = (make_class("dataclass", "Ticket", user=REQUIRED, **more) for more in ({}, {"card": ""}))
-    seat = make_class("dataclass", "Seat", number=REQUIRED)
-
-    def fill(self: Any, _: Any) -> None:
-        self.plain = new(user="ada")
-        self.table[1] = seat(number=1)
-
-    def scan(self: Any, _: Any) -> None:
-        self.table[2] = sum(each.number for each in self.table.values())
-
-    store = run(fill, Store({}), new, seat)
-    monkeypatch.delattr(origins.Origins, "add")
-    assert read(run(scan, store, old, seat), new, seat).table[2] == 1
-
-
-def test_loop_that_changes_all_known_fields_keeps_the_unknown_ones() -> None:
-    cards = cards_after("for key, each in t.items(): t[key] = new(each, user=each.user.upper(), seat=0)", count=300)
-    assert list(cards.values()) == [user.lower() for user in cards]
-
-
-@pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_item_inserted_into_a_queue_does_not_get_the_unknown_field_of_another(is_rebuilt: bool) -> None:
-    def insert(self: Any, _: Any) -> None:
-        if is_rebuilt:
-            self.queue = Queue([rollback.Old(user="bob"), *self.queue])
-        else:
-            self.queue.insert(0, rollback.Old(user="bob"))
+        self.plain = dataclasses.replace(Hold("new"), user=self.plain, depth=1)
+        self.table[1] = dataclasses.replace(self.table[1], user=Hold("new"), depth=1)
 
     rollback = Rollback("dataclass")
-    assert [(hold.user, hold.paid) for hold in rollback.after(insert).queue] == [("bob", False), ("ada", True)]
+    code, new = read(run(edit, rollback.store, Hold), rollback.New), rollback.New
+    assert code.plain == new([new("ada", paid=True), new("built")])
+    assert code.table[1] == new([new("new"), new("built")], paid=True)
+
+
+@pytest.mark.parametrize("is_base_read", [False, True])
+@pytest.mark.parametrize("has_own_init", [False, True])
+def test_copy_of_a_subclass_keeps_the_unknown_field(is_base_read: bool, has_own_init: bool) -> None:
+    def release(**fields: Any) -> tuple[Any, Any]:
+        base = make_class("slots", "Hold", user=REQUIRED, **fields)
+        subclass = type("Vip", (base,), {})
+        return base, dataclasses.dataclass(subclass) if has_own_init else subclass
+
+    old, new = release(), release(paid=False)
+    codec, new_codec = Codec(owners=[], types=old), Codec(owners=[], types=new)
+    if is_base_read:
+        codec.scope().decode(new_codec.encode(new[0]("ada", paid=True)))
+    vip = codec.decode(new_codec.encode(new[1]("ada", paid=True)))
+    for each in (copy.copy(vip), copy.deepcopy(vip), dataclasses.replace(vip)):
+        assert new_codec.decode(codec.encode(each)) == new[1]("ada", paid=True)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_class_is_unchanged_until_an_instance_has_an_unknown_field(kind: str) -> None:
+    rollback = Rollback(kind)
+    members, digest, signature = {**vars(rollback.Old)}, code_digest(rollback.Old), inspect.signature(rollback.Old)
+    rollback.after(lambda self, _: setattr(self, "plain", rollback.Old(user="bob")) or self.table.clear())
+    assert {name: each for name, each in vars(rollback.Old).items() if callable(each)}.items() <= members.items()
+
+    rollback.after(lambda self, _: self.table[1])
+    assert "__copy__" in vars(rollback.Old)
+    assert (code_digest(rollback.Old), inspect.signature(rollback.Old)) == (digest, signature)
+
+
+def test_default_stays_constant_after_its_class_had_an_unknown_field() -> None:
+    old, new = (make_class("dataclass", "Part", size=0, **more) for more in ({}, {"paid": False}))
+    hold = dataclasses.make_dataclass("Hold", [("part", old, dataclasses.field(default_factory=old))])
+    Codec(owners=[], types=[old]).decode(Codec(owners=[], types=[new]).encode(new()))
+    assert "part" in Codec(owners=[], types=[hold]).defaults["Hold"]
+
+
+def test_copy_of_a_cyclic_instance_works_after_its_class_had_an_unknown_field() -> None:
+    rollback = Rollback("slots")
+    rollback.after(lambda self, _: self.plain)
+    hold = rollback.Old(user=None)
+    hold.user = hold
+    duplicate = copy.deepcopy(hold)
+    assert duplicate.user is duplicate is not hold
+    assert copy.copy(hold).user is hold
 
 
 @pytest.mark.parametrize("kind", KINDS)

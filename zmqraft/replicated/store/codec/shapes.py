@@ -17,9 +17,11 @@ from functools import cached_property
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
-from zmqraft.replicated.store.codec.frozen import copy_as, freeze, read_only_class, read_only_vars_class
+from zmqraft.replicated.store.codec import copies
+from zmqraft.replicated.store.codec.frozen import copy_as, freeze, guard_class, read_only_class, read_only_vars_class
 from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
 from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOWN
+from zmqraft.replicated.store.codec.wrappers import own_members
 
 #: The attribute in which an attrs class with ``cache_hash=True`` keeps its hash.
 _ATTRS_HASH: Final = "_attrs_cached_hash"
@@ -111,6 +113,7 @@ class Shape(Kind):
         # To serialize `Base | Sub`, pydantic looks for the exact type of the value. Failing that, it takes the first
         # class that fits, and so omits the fields that `Base` lacks.
         self.keeps_type = is_mutable and has_dict and any(map(_is_model_or_dataclass, cls.__mro__[1:]))
+        self._follows_copies = False
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
@@ -129,7 +132,15 @@ class Shape(Kind):
 
     @cached_property
     def _frozen_vars_class(self) -> type:
+        """The class of the ``__dict__`` of a read-only instance. The first use makes `cls` respect that."""
+        guard_class(self.cls)
         return read_only_vars_class(_cached_properties(self.cls))
+
+    def follow_copies(self) -> None:
+        """From now on, give the copies of an instance its unknown fields."""
+        if not self._follows_copies:
+            copies.follow_copies(self.cls, can_carry=self.can_carry)
+            self._follows_copies = True
 
     def values_of(self, value: Any) -> list[Any]:
         """Return the values of the fields of an instance, with `UNSET` for a missing one."""
@@ -185,8 +196,7 @@ class Shape(Kind):
     def _thaw(self, value: Any) -> Any:
         """Return a shallow, mutable copy of a read-only instance."""
         thawed = self.join(self._parts(value))
-        if self.can_carry and UNKNOWN in vars(value):
-            vars(thawed)[UNKNOWN] = vars(value)[UNKNOWN]
+        copies.carry(value, thawed, can_carry=self.can_carry)
         return thawed
 
 
@@ -322,9 +332,15 @@ def _runs_own_code(cls: Any) -> bool:
         has_hook = getattr(cls, "__pydantic_post_init__", None) or getattr(cls, "__pydantic_custom_init__", None)
         if has_hook or hooks.model_validators or hooks.field_validators or hooks.root_validators:
             return True
-    elif hasattr(cls.__init__, "__code__") and not cls.__init__.__code__.co_filename.startswith("<"):
-        return True  # The `__init__` is handwritten. A generated one has a file name such as "<string>".
+    elif _has_handwritten_init(cls):
+        return True
     return any(hasattr(cls, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
+
+
+def _has_handwritten_init(cls: type) -> bool:
+    initializer = next(members["__init__"] for members in map(own_members, cls.__mro__) if "__init__" in members)
+    # A generated one has a file name such as "<string>".
+    return hasattr(initializer, "__code__") and not initializer.__code__.co_filename.startswith("<")
 
 
 def _converted(default: Default | None, convert: Callable[[Any], Any]) -> Default | None:
