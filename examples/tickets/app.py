@@ -37,7 +37,7 @@ class Sales(pydantic.BaseModel):
 
 
 @app.post("/seats/{seat}/hold")
-async def hold(seat: str, user: str, idempotency_key: Annotated[str, Header()]) -> Ticket:
+async def hold(seat: str, user: str, idempotency_key: Annotated[str, Header(min_length=1)]) -> Ticket:
     return await peer.options(idempotency_key=idempotency_key).apply(office.hold, seat, user)
 
 

@@ -113,6 +113,11 @@ def test_seats_come_in_pages(service: Service) -> None:
     assert min(page["seats"]) > "S0"
 
 
+def test_empty_idempotency_key_is_refused(service: Service) -> None:
+    status, _ = request(("127.0.0.1", service.ports["a"]), "POST", "/seats/A1/hold?user=ada", "", WAIT_TIMEOUT_S)
+    assert status == 422
+
+
 def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
     for _ in range(10):
         assert service.pay(service.hold("ada")[0]) == 200

@@ -12,6 +12,7 @@ import pytest
 from support.clusters.embedded import HOOKS, SECRET, Item, Shop
 from support.virtual.inline_cluster import InlinePeer
 from zmqraft import Client, IdempotencyKeyError, KeyValue, Observer, Peer, Replicated, SchemaError, command, query
+from zmqraft.testing import AsyncMemoryPeer
 
 URLS = {"a": "127.0.0.1:8047"}
 
@@ -180,6 +181,13 @@ def test_invalid_call_of_client() -> None:
             client.apply(wrong)
     with pytest.raises(TypeError, match="needs a @query of a class"):
         client.query(Shop.add)
+
+
+def test_empty_idempotency_key_is_refused() -> None:
+    peer = InlinePeer(Shop())
+    for caller in (peer, peer.client(), peer.options(idempotency_key="order"), AsyncMemoryPeer(Shop())):
+        with pytest.raises(ValueError, match="idempotency_key must not be empty"):
+            caller.options(idempotency_key="")
 
 
 def test_path_of_a_nested_object_is_refused() -> None:
