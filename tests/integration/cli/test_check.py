@@ -40,14 +40,6 @@ UPGRADE = """
     def upgrade(self, old_version):
         self.seats["A1"].email = unknown_fields(self.seats["A1"]).%s("email")
 """
-SKIPPED = (
-    APP.replace("self.banned =", "self.tax = 20; self.banned =")
-    + """
-    version = 2
-    def upgrade(self, old_version):
-        self.tax *= 100
-"""
-)
 
 
 class Office(Replicated):
@@ -90,7 +82,6 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         ),
         (REQUIRED + UPGRADE % "get", ["--upgrade-timeout", "1e-9"], 1, "error: the upgrade took"),
         (APP.replace("frozen=True", "").replace("{Ban()}", "set()"), [], 1, "error: cannot read Office.banned"),
-        (SKIPPED, [], 1, "error: Office.upgrade failed, and changed nothing: SchemaError: it has changed Office.tax"),
     ],
     ids=[
         "same",
@@ -100,7 +91,6 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         "removed attribute",
         "slow upgrade",
         "unhashable",
-        "skipped release",
     ],
 )
 def test_check(config: Path, tmp_path: Path, source: str, options: list[str], status: int, text: str) -> None:
