@@ -147,7 +147,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.job }} stores data that its code does not have, as after a rename.
-          remedy: Run zmqraft doctor. Restore the name, or move the data. Take a backup before you delete it.
+          remedy: Run zmqraft doctor. If it only prints a note after a rollback, nothing is wrong. Otherwise, restore the name, or move the data.
 
       - alert: ZmqraftAbandonedThreads
         expr: zmqraft_abandoned_threads > 0

@@ -45,7 +45,8 @@ class Report(NamedTuple):
     errors: list[str]
     #: The reasons why the code cannot use an object yet. It must wait for a deploy or for an upgrade of the data.
     warnings: list[str]
-    #: The stored objects, attributes, classes and fields that the code lacks, as after a rollback.
+    #: The stored objects, attributes, classes and fields that the code lacks, as after a rollback. Each text begins
+    #: with its kind. ``zmqraft doctor`` compares the texts of all members, so they must not change between versions.
     orphans: list[str]
 
     def verify(self) -> None:
@@ -265,7 +266,37 @@ def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]
             yield f"attribute {path}"
     # The schema lists every class that could have been stored. Report only the classes that occur in a record.
     lacking = definition.lacking_fields(schema)
-    layouts = stored_layouts(spaces, definition.name, lacking)
+    yield from _describe_lacking(definition, lacking, stored_layouts(spaces, definition.name, lacking))
+
+
+def unreadable_orphans(catalog: Catalog, store: Store) -> list[str]:
+    """Return those `Report.orphans` that make a value unreadable: classes and enum members that the code would decode.
+
+    The others occur only inside attributes and fields that the code lacks, too. Finding that out takes a parse of each
+    such record, so this is not part of the check at startup.
+    """
+    orphans: list[str] = []
+    for name, definition in catalog.definitions.items():
+        schema = read_schema(store.spaces, name)
+        if schema is None or schema.version != definition.version:
+            continue
+        own = definition.codec.fields
+        lacking = definition.lacking_fields(schema)
+        lacking = {cls: names for cls, names in lacking.items() if cls not in own or cls.startswith(ENUM_PREFIX)}
+        if not lacking:
+            continue
+        census = Census(lacking, schema.defaults, own)
+        # Exhausting the generator fills the census.
+        for _ in scan_layouts(_reachable(definition, schema, store.spaces), name, census):
+            pass
+        orphans += _describe_lacking(definition, lacking, census.found)
+    return orphans
+
+
+def _describe_lacking(
+    definition: Definition, lacking: Mapping[str, set[str]], layouts: Mapping[str, set[frozenset[str]]]
+) -> Iterator[str]:
+    """Describe the classes, fields and enum members in ``lacking`` that occur in the stored ``layouts``."""
     for name in sorted(lacking.keys() & layouts.keys()):
         label = name.removeprefix(ENUM_PREFIX)
         if name not in definition.codec.fields:

@@ -41,6 +41,7 @@ from zmqraft.errors import (
 from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
 from zmqraft.protocol.part_size import next_part_size
+from zmqraft.protocol.status.objects import UNREADABLE_KINDS
 from zmqraft.replicated import compatibility
 from zmqraft.replicated.agent.member import Member, Threads
 from zmqraft.replicated.caller.call_queue import Call
@@ -483,12 +484,20 @@ class Agent:
             self.member.is_verified = True
         for text in (*report.errors, *report.warnings):
             logger.warning("%s: %s", self.id, text)
-        if report.orphans:
+        unreadable = [orphan for orphan in report.orphans if orphan.startswith(UNREADABLE_KINDS)]
+        if unreadable:
+            logger.warning(
+                "%s: the stored values that use %s cannot be read, because this code lacks that definition. The data "
+                "is kept. To read it, deploy code that has the definition",
+                self.id,
+                " or ".join(unreadable),
+            )
+        if unused := [orphan for orphan in report.orphans if orphan not in unreadable]:
             logger.warning(
                 "%s: this code lacks stored data: %s. The data is kept. To delete it, use upgrade(), or drop() for a "
                 "whole object. If newer code has added it, nothing is wrong",
                 self.id,
-                ", ".join(report.orphans),
+                ", ".join(unused),
             )
 
     def _track_orphans(self, member: Member) -> Routine[None]:
@@ -499,6 +508,7 @@ class Agent:
             latest = store.space(SCHEMAS).checksum
             if latest != checksum:
                 checksum = latest
+                member.unreadable_orphans = compatibility.unreadable_orphans(self.catalog, store)
                 member.orphans = compatibility.check(self.catalog, store, expects_all_objects=True).orphans
             yield from self._sleep(_ORPHANS_INTERVAL)
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from zmqraft.protocol.status import SECONDS
 from zmqraft.protocol.url import split_key
 from zmqraft.server.monitor.findings import Finding, names
-from zmqraft.server.monitor.object_checks import describe_queues
+from zmqraft.server.monitor.object_checks import describe_queues, describe_unused
 from zmqraft.server.monitor.probe import Cluster
 from zmqraft.server.monitor.verdict import confirm, judge
 from zmqraft.utils import PeerResponse
@@ -97,7 +97,7 @@ class Dashboard:
                 "headline": verdict.headline,
                 "remedy": verdict.remedy,
                 "isPartialView": verdict.is_partial_view,
-                "notes": verdict.notes,
+                "notes": [*filter(None, (*verdict.notes, describe_unused(cluster)))],
             },
             "leaderId": None if cluster.leader is None else cluster.leader.peer.id,
             "members": [_member(cluster, peer) for peer in cluster.peers],

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Final
 
 from zmqraft.constants import NO_SPACE
-from zmqraft.protocol.status.objects import Calls, Incident, Jobs
+from zmqraft.protocol.status.objects import UNREADABLE_KINDS, Calls, Incident, Jobs
 from zmqraft.server.monitor.findings import Finding, names, sentence
 from zmqraft.server.monitor.probe import Cluster
 
@@ -296,19 +296,49 @@ def jobs(cluster: Cluster) -> Iterator[Finding]:
 
 
 def orphans(cluster: Cluster) -> Iterator[Finding]:
-    """Report stored data that the code no longer has."""
-    # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
+    """Report the objects that no code has, and the classes and enum members whose absence makes values unreadable."""
+    for orphan in _common_orphans(cluster):
+        if _is_unreadable(cluster, orphan):
+            yield Finding(
+                "orphaned data",
+                (),
+                f"No member's code has the stored {orphan}, so the values that use it cannot be read.",
+                "Deploy code that defines it. Or overwrite or delete those values, and then restart a member, so that "
+                "it searches the data again.",
+            )
+        elif orphan.startswith("object "):
+            yield Finding(
+                "orphaned data",
+                (),
+                f"No member's code has the stored {orphan}. Its data is kept, but unused.",
+                "After a rollback, leave it for the newer code. Otherwise, take a backup, and delete it with "
+                "peer.drop(name).",
+            )
+
+
+def describe_unused(cluster: Cluster) -> str | None:
+    """Return a note about the stored attributes and fields that no code has, which are normal after a rollback."""
+    parts = [orphan for orphan in _common_orphans(cluster) if not orphan.startswith("object ")]
+    unused = [orphan for orphan in parts if not _is_unreadable(cluster, orphan)]
+    if not unused:
+        return None
+    return f"Note: no member's code has the stored {names(unused)}. That data is kept, but unused."
+
+
+def _common_orphans(cluster: Cluster) -> list[str]:
+    """Return what the code of every member lacks. During a deploy, only some members lack what others have added."""
     if not cluster.objects or cluster.objects.keys() != cluster.members.keys():
-        return
+        return []
     orphans_by_member = [set(objects.orphans) for objects in cluster.objects.values()]
-    for orphan in sorted(set.intersection(*orphans_by_member)):
-        yield Finding(
-            "orphaned data",
-            (),
-            f"No member's code has the stored {orphan}. Its data is kept, but unused.",
-            "After a rollback, leave it for the newer code. Otherwise, take a backup. Then delete a whole object with "
-            "peer.drop(name), or raise version, and move or delete a part in upgrade().",
-        )
+    return sorted(set.intersection(*orphans_by_member))
+
+
+def _is_unreadable(cluster: Cluster, orphan: str) -> bool:
+    """Return whether an orphan makes a value unreadable. If no member can tell, any class or enum member counts."""
+    reports = [each.unreadable_orphans for each in cluster.objects.values() if each.unreadable_orphans is not None]
+    if not reports:
+        return orphan.startswith(UNREADABLE_KINDS)
+    return any(orphan in report for report in reports)
 
 
 def cluster_time(cluster: Cluster, typical_ahead_s: float) -> Iterator[Finding]:
