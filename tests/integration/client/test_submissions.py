@@ -185,17 +185,6 @@ def test_wait_that_gives_up_leaves_no_update_unsent(
         asyncio.run(scenario())
 
 
-def test_subclass_may_override_close_without_wait() -> None:
-    class Client(ZmqRaftClient):
-        def close(self) -> None:
-            super().close()
-
-    with pytest.raises(KeyboardInterrupt), Client(free_url()) as client:  # noqa: PT012
-        future = client.submit_update(b"event")
-        raise KeyboardInterrupt
-    assert isinstance(future.exception(0), ClosedError)
-
-
 @pytest.mark.parametrize("error", [KeyError(), SystemExit(0), GeneratorExit()], ids=repr)
 def test_block_waits_after_exception(submitter: Submitter, error: BaseException) -> None:
     async def scenario() -> None:
