@@ -46,8 +46,8 @@ def expand_path(path: str | PurePath) -> Path:
 def data_path(path: str | PurePath, base: Path = Path()) -> Path:
     """Return the absolute path of a peer's data, with ``~`` expanded. A relative path starts at ``base``.
 
-    zmq-raft and zmqraft 0.2.0 take ``~`` for the name of a directory. Peers that overlooked their data there would
-    create an empty cluster, or return to older data in the home directory.
+    zmq-raft and the early build of 0.2.0 take ``~`` for the name of a directory. Peers that overlooked their data there
+    would create an empty cluster, or return to older data in the home directory.
 
     Raises:
         ConfigurationError: The path also exists with a literal ``~``, or the home directory is unknown.

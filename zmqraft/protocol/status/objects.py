@@ -232,7 +232,7 @@ class ObjectsStatus(Record):
     )
     evicted_timers: int = field(
         "evictedTimers",
-        "Number of failed timers that zmqraft 0.2.0 has deleted. Later versions keep all.",
+        "Number of failed timers that the early build of 0.2.0 has deleted. Later builds keep all.",
         Metric(COUNTER, "timers_evicted"),
     )
     timer_errors: list[TimerError] = field(
