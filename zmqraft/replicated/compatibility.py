@@ -45,9 +45,6 @@ class Report(NamedTuple):
     errors: list[str]
     #: The reasons why the code cannot use an object yet. It must wait for a deploy or for an upgrade of the data.
     warnings: list[str]
-    #: The stored objects, attributes, classes and fields that the code lacks, as after a rollback. Each text begins
-    #: with its kind. ``zmqraft doctor`` compares the texts of all members, so they must not change between versions.
-    orphans: list[str]
 
     def verify(self) -> None:
         """Raise SchemaError if the code must not start."""
@@ -57,18 +54,13 @@ class Report(NamedTuple):
             )
 
 
-def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
-    """Compare the code in ``catalog`` with the data in ``store``.
-
-    If ``expects_all_objects`` is true, each stored object that the code lacks is reported as an orphan.
-    """
+def check(catalog: Catalog, store: Store) -> Report:
+    """Compare the code in ``catalog`` with the data in ``store``."""
     spaces = store.spaces
     names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
     lacking = [name for name in names if name not in catalog.definitions]
     added = sorted(catalog.definitions.keys() - names)
-    report = Report(errors=[], warnings=[], orphans=[])
-    if expects_all_objects:
-        report.orphans.extend(f"object {name}" for name in lacking)
+    report = Report(errors=[], warnings=[])
     lost = []
     if added:
         # These are the objects that this code lacks, although the code of some member still has them.
@@ -107,7 +99,6 @@ def _check_object(definition: Definition, schema: Schema, spaces: Mapping[str, S
         report.errors.extend(_hidden_attributes(definition, spaces))
     else:
         report.errors.extend(_renamed_classes(definition, schema, spaces))
-        report.orphans.extend(_orphans(definition, schema, spaces))
 
 
 def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
@@ -258,45 +249,28 @@ def _orphaned_attributes(definition: Definition, schema: Schema) -> list[str]:
     return sorted(set(schema.attributes) - set(definition.attributes))
 
 
+def orphans(catalog: Catalog, store: Store) -> Iterator[str]:
+    """Describe the stored objects, attributes, classes, fields and enum members that the code lacks.
+
+    Each text begins with its kind. ``zmqraft doctor`` compares the texts of all members, so they must not change
+    between versions. A class counts even if it occurs only in fields that the code lacks. Ruling that out would take a
+    parse of every record, during which the process could make no calls.
+    """
+    for name in map(bytes.decode, store.space(SCHEMAS).keys()):
+        if (definition := catalog.definitions.get(name)) is None:
+            yield f"object {name}"
+        elif (schema := read_schema(store.spaces, name)) and schema.version == definition.version:
+            yield from _orphans(definition, schema, store.spaces)
+
+
 def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
-    """Describe the stored attributes, classes, fields and enum members that the code lacks."""
     for path in _orphaned_attributes(definition, schema):
         parent, _, _ = path.rpartition(".")
         if parent in definition.classes and record_of(spaces, path) is not None:
             yield f"attribute {path}"
     # The schema lists every class that could have been stored. Report only the classes that occur in a record.
     lacking = definition.lacking_fields(schema)
-    yield from _describe_lacking(definition, lacking, stored_layouts(spaces, definition.name, lacking))
-
-
-def unreadable_orphans(catalog: Catalog, store: Store) -> list[str]:
-    """Return those `Report.orphans` that make a value unreadable: classes and enum members that the code would decode.
-
-    The others occur only inside attributes and fields that the code lacks, too. Finding that out takes a parse of each
-    such record, so this is not part of the check at startup.
-    """
-    orphans: list[str] = []
-    for name, definition in catalog.definitions.items():
-        schema = read_schema(store.spaces, name)
-        if schema is None or schema.version != definition.version:
-            continue
-        own = definition.codec.fields
-        lacking = definition.lacking_fields(schema)
-        lacking = {cls: names for cls, names in lacking.items() if cls not in own or cls.startswith(ENUM_PREFIX)}
-        if not lacking:
-            continue
-        census = Census(lacking, schema.defaults, own)
-        # Exhausting the generator fills the census.
-        for _ in scan_layouts(_reachable(definition, schema, store.spaces), name, census):
-            pass
-        orphans += _describe_lacking(definition, lacking, census.found)
-    return orphans
-
-
-def _describe_lacking(
-    definition: Definition, lacking: Mapping[str, set[str]], layouts: Mapping[str, set[frozenset[str]]]
-) -> Iterator[str]:
-    """Describe the classes, fields and enum members in ``lacking`` that occur in the stored ``layouts``."""
+    layouts = stored_layouts(_reachable(definition, schema, spaces), definition.name, lacking)
     for name in sorted(lacking.keys() & layouts.keys()):
         label = name.removeprefix(ENUM_PREFIX)
         if name not in definition.codec.fields:

@@ -215,7 +215,7 @@ class _MemoryPeerBase(PeerBase):
         agent = self._agent
         catalog = self._catalog_of(objects, classes)
         store = self._agent.local_copy.state.store
-        compatibility.check(catalog, store, expects_all_objects=False).verify()
+        compatibility.check(catalog, store).verify()
         # Try all migrations on a copy of the data first. If one fails, the peer still has its old code and data.
         trial = InlineLeader(_PEER_ID, catalog, agent.config.limits, store, self._platform.wall_us)
         trial.run()
@@ -231,8 +231,7 @@ class _MemoryPeerBase(PeerBase):
             executor = await self._settle()
         await self._run_round()
         _check_migrations(executor)
-        orphans = compatibility.check(catalog, agent.local_copy.state.store, expects_all_objects=True).orphans
-        if orphans:
+        if orphans := [*compatibility.orphans(catalog, agent.local_copy.state.store)]:
             warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=stacklevel)
 
 

@@ -108,7 +108,7 @@ def test_check(config: Path, tmp_path: Path, source: str, options: list[str], st
         (APP, None),
         (
             APP.replace('note: str = ""', ""),
-            "hint: the code lacks the stored field Hold.note in Office. Edits in place",
+            "hint: the code lacks the stored field Hold.note in Office. Edits and copies",
         ),
         (APP + "    version = 2", "hint: upgrade() has not looked at the arguments of 1 timer(s) for Office.remind."),
         (APP + "    version = 2\n    def upgrade(self, _): timer_arguments(self.remind)", None),

@@ -302,44 +302,31 @@ def test_rolling_deploys(hosts: Hosts) -> None:
     hosts.expect()
 
 
-def roll_back(hosts: Hosts, field: str) -> None:
-    """Store a new enum member in a field, and go back to code without that member, and without the field ``added``."""
+def roll_back(hosts: Hosts, field: str, member: str) -> None:
+    """Store an enum member in a field, and go back to code without the member GOLD, and without the field ``added``."""
     new_plan: Any = enum.Enum("Plan", "FREE GOLD")  # type: ignore[misc]
     old_plan: Any = enum.Enum("Plan", "FREE")  # type: ignore[misc]
     new = dataclasses.make_dataclass("Account", [("known", Any, None), ("added", Any, None)])
     old = dataclasses.make_dataclass("Account", [("known", Any, None)])
     peer, store = hosts.start(KeyValue, "a", types=[new, new_plan])
-    peer.apply(store.put, "ada", new(**{field: new_plan.GOLD}))
+    peer.apply(store.put, "ada", new(**{field: new_plan[member]}))
     hosts.start(KeyValue, "a", types=[old, old_plan])
     wait_for(lambda: hosts.probe().objects["a"].orphans, "the orphans")
 
 
 def test_rollback_of_a_field_is_only_a_note(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.server.monitor.verdict.run_checks", findings)
-    roll_back(hosts, "added")
+    roll_back(hosts, "added", "FREE")
     result = run_command("doctor", "--secret", SECRET, "--url", hosts.urls["a"])
     assert result.returncode == 0
-    assert b"Note: no member's code has the stored enum member Plan.GOLD in KeyValue and field Acc" in result.stdout
+    assert b"Note: no member's code has the stored field Account.added" in result.stdout
 
 
 def test_rollback_of_an_enum_member_leaves_unreadable_values(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
-    roll_back(hosts, "known")
+    roll_back(hosts, "known", "GOLD")
     (finding,) = hosts.expect("orphaned data")
     assert "enum member Plan.GOLD in KeyValue, so the values that use it cannot be read" in finding.message
     assert "values that use enum member Plan.GOLD in KeyValue cannot be read" in caplog.text
-
-
-def test_rollback_is_judged_without_the_optional_status_field(hosts: Hosts) -> None:
-    roll_back(hosts, "known")
-    cluster = hosts.probe()
-    (peer,) = cluster.peers
-    status: Any = json.loads(json.dumps(peer.status))
-    del status["objects"]["unreadableOrphans"]
-    cluster = dataclasses.replace(cluster, peers=[dataclasses.replace(peer, status=status)])
-    (finding,) = findings(cluster)
-    assert cluster.objects["a"].unreadable_orphans is None
-    assert "Plan.GOLD in KeyValue, so the values that use it cannot be read" in finding.message
-    assert "field Account.added" in (describe_unused(cluster) or "")
 
 
 def test_failed_replica(hosts: Hosts) -> None:

@@ -3,7 +3,7 @@
 from zmqraft.constants import NO_SPACE
 from zmqraft.protocol.status.fields import COUNTER, GAUGE, Metric, Record, field
 
-#: The prefixes of those entries of `ObjectsStatus.orphans` that can make a value unreadable.
+#: The prefixes of those entries of `ObjectsStatus.orphans` that make a value unreadable.
 UNREADABLE_KINDS = ("class ", "enum member ")
 
 
@@ -164,11 +164,6 @@ class ObjectsStatus(Record):
             "Number of stored objects, attributes, classes and fields that this peer's code lacks.",
             value=len,
         ),
-    )
-    unreadable_orphans: list[str] | None = field(
-        "unreadableOrphans",
-        "The classes and enum members among `orphans` that keep this peer's code from reading a value.",
-        is_optional=True,
     )
 
     # --- Calls ---

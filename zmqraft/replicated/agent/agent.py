@@ -477,22 +477,24 @@ class Agent:
 
     def _check_code(self, store: Store) -> None:
         """Log how the code differs from the data. Raises SchemaError if the agent must not start with this code."""
-        report = compatibility.check(self.catalog, store, expects_all_objects=self.role is not AgentRole.OBSERVER)
+        report = compatibility.check(self.catalog, store)
         if not self.started.done():
             report.verify()
         if self.member is not None:
             self.member.is_verified = True
         for text in (*report.errors, *report.warnings):
             logger.warning("%s: %s", self.id, text)
-        unreadable = [orphan for orphan in report.orphans if orphan.startswith(UNREADABLE_KINDS)]
-        if unreadable:
+        # An observer may have only some of the objects.
+        ignored = ("object ",) if self.role is AgentRole.OBSERVER else ()
+        orphans = [orphan for orphan in compatibility.orphans(self.catalog, store) if not orphan.startswith(ignored)]
+        if unreadable := [orphan for orphan in orphans if orphan.startswith(UNREADABLE_KINDS)]:
             logger.warning(
                 "%s: the stored values that use %s cannot be read, because this code lacks that definition. The data "
                 "is kept. To read it, deploy code that has the definition",
                 self.id,
                 " or ".join(unreadable),
             )
-        if unused := [orphan for orphan in report.orphans if orphan not in unreadable]:
+        if unused := [orphan for orphan in orphans if orphan not in unreadable]:
             logger.warning(
                 "%s: this code lacks stored data: %s. The data is kept. To delete it, use upgrade(), or drop() for a "
                 "whole object. If newer code has added it, nothing is wrong",
@@ -508,8 +510,7 @@ class Agent:
             latest = store.space(SCHEMAS).checksum
             if latest != checksum:
                 checksum = latest
-                member.unreadable_orphans = compatibility.unreadable_orphans(self.catalog, store)
-                member.orphans = compatibility.check(self.catalog, store, expects_all_objects=True).orphans
+                member.orphans = [*compatibility.orphans(self.catalog, store)]
             yield from self._sleep(_ORPHANS_INTERVAL)
 
     def _announce(self, member: Member) -> Routine[bool]:

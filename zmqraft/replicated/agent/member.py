@@ -138,8 +138,6 @@ class Member(HostedMachine):
         self._delivered_index = 0
         #: The stored names that this code lacks, for the status.
         self.orphans: list[str] = []
-        #: Those of them that make a value unreadable.
-        self.unreadable_orphans: list[str] = []
         #: Whether the code has passed the startup check against the stored data. The check is not repeated, so that
         #: later changes of the data cannot stop a process that is serving.
         self.is_verified = False
@@ -337,7 +335,7 @@ class Member(HostedMachine):
     def _verify(self, store: Store) -> None:
         """Run the startup check now, if this peer is elected before `Agent` has run it."""
         if not self.is_verified:
-            compatibility.check(self._catalog, store, expects_all_objects=False).verify()
+            compatibility.check(self._catalog, store).verify()
             self.is_verified = True
 
     def close(self) -> None:
@@ -573,7 +571,6 @@ class Member(HostedMachine):
                 "waitingMigrations": _waiting_migrations(stored),
                 "outdated": [each.name for each, schema in stored if each.version < schema.version],
                 "orphans": self.orphans,
-                "unreadableOrphans": self.unreadable_orphans,
                 **self._invoker.status(),
                 "abandonedThreads": self.abandoned_threads,
                 "timers": store.space(timers.TIMERS).length,

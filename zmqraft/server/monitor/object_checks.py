@@ -298,13 +298,14 @@ def jobs(cluster: Cluster) -> Iterator[Finding]:
 def orphans(cluster: Cluster) -> Iterator[Finding]:
     """Report the objects that no code has, and the classes and enum members whose absence makes values unreadable."""
     for orphan in _common_orphans(cluster):
-        if _is_unreadable(cluster, orphan):
+        if orphan.startswith(UNREADABLE_KINDS):
             yield Finding(
                 "orphaned data",
                 (),
                 f"No member's code has the stored {orphan}, so the values that use it cannot be read.",
                 "Deploy code that defines it. Or overwrite or delete those values, and then restart a member, so that "
-                "it searches the data again.",
+                "it searches the data again. If only fields that the code lacks have it, all values can be read: "
+                "zmqraft check tells.",
             )
         elif orphan.startswith("object "):
             yield Finding(
@@ -318,8 +319,7 @@ def orphans(cluster: Cluster) -> Iterator[Finding]:
 
 def describe_unused(cluster: Cluster) -> str | None:
     """Return a note about the stored attributes and fields that no code has, which are normal after a rollback."""
-    parts = [orphan for orphan in _common_orphans(cluster) if not orphan.startswith("object ")]
-    unused = [orphan for orphan in parts if not _is_unreadable(cluster, orphan)]
+    unused = [orphan for orphan in _common_orphans(cluster) if orphan.startswith(("attribute ", "field "))]
     if not unused:
         return None
     return f"Note: no member's code has the stored {names(unused)}. That data is kept, but unused."
@@ -331,14 +331,6 @@ def _common_orphans(cluster: Cluster) -> list[str]:
         return []
     orphans_by_member = [set(objects.orphans) for objects in cluster.objects.values()]
     return sorted(set.intersection(*orphans_by_member))
-
-
-def _is_unreadable(cluster: Cluster, orphan: str) -> bool:
-    """Return whether an orphan makes a value unreadable. If no member can tell, any class or enum member counts."""
-    reports = [each.unreadable_orphans for each in cluster.objects.values() if each.unreadable_orphans is not None]
-    if not reports:
-        return orphan.startswith(UNREADABLE_KINDS)
-    return any(orphan in report for report in reports)
 
 
 def cluster_time(cluster: Cluster, typical_ahead_s: float) -> Iterator[Finding]:
