@@ -370,6 +370,23 @@ def test_only_the_result_of_replace_gets_the_unknown_field(slots: bool) -> None:
     assert code.table[1] == new([new("new"), new("built")], paid=True)
 
 
+@pytest.mark.parametrize("is_built_first", [False, True])
+def test_replace_keeps_the_unknown_field_after_pydantic_has_replaced_the_constructor(is_built_first: bool) -> None:
+    @pydantic.dataclasses.dataclass(config={"defer_build": True})
+    class Hold:
+        user: str
+
+    new = make_class("dataclass", "Hold", user=REQUIRED, paid=False)
+    codec = Codec(owners=[], types=[Hold])
+    data = Codec(owners=[], types=[new]).encode(new("ada", paid=True))
+    hold = codec.decode(data)
+    if is_built_first:
+        pydantic.dataclasses.rebuild_dataclass(Hold)
+        hold = codec.decode(data)
+    for _ in range(2):
+        assert unknown_fields(dataclasses.replace(hold, user="bob")) == {"paid": True}
+
+
 @pytest.mark.parametrize("is_base_read", [False, True])
 @pytest.mark.parametrize("has_own_init", [False, True])
 def test_copy_of_a_subclass_keeps_the_unknown_field(is_base_read: bool, has_own_init: bool) -> None:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from zmqraft.replicated.store.codec.layout import UNKNOWN
-from zmqraft.replicated.store.codec.wrappers import Method, wrap_method
+from zmqraft.replicated.store.codec.wrappers import Method, is_wrapper, wrap_method
 from zmqraft.replicated.store.objects import running
 
 #: The functions that copy an instance by calling its class, by module and name, each with its variable for the
@@ -29,16 +29,14 @@ _ORIGINALS: Final[dict[tuple[str | None, str], str]] = {
 
 def follow_copies(cls: Any, *, can_carry: bool) -> None:
     """Make the copies of a class's instances keep their unknown fields. ``can_carry`` is that of its `Shape`."""
-    names = ["__copy__", "__deepcopy__"]
-    if hasattr(cls, "__replace__"):
-        names.append("__replace__")
-    if issubclass(cls, tuple):
-        names.append("_replace")
-    for name in names:
-        wrap_method(cls, name, partial(_copier, cls, name, can_carry))
-    is_model = hasattr(cls, "__pydantic_fields_set__")
-    if not is_model and cls.__init__ is not object.__init__:
+    # A class may get a new `__init__` at any time, as a pydantic dataclass does when its annotations are resolved.
+    if cls.__init__ is not object.__init__ and not hasattr(cls, "__pydantic_fields_set__"):
         wrap_method(cls, "__init__", partial(_initializer, cls, can_carry))
+    if is_wrapper(vars(cls).get("__deepcopy__")):
+        return
+    names = ["__replace__", "_replace"] if issubclass(cls, tuple) else ["__replace__"]
+    for name in [*filter(partial(hasattr, cls), names), "__copy__", "__deepcopy__"]:
+        wrap_method(cls, name, partial(_copier, cls, name, can_carry))
 
 
 def carry(original: object, duplicate: object, *, can_carry: bool) -> None:
@@ -80,7 +78,7 @@ def _default_copy(value: Any, memo: dict[int, Any] | None = None) -> Any:
     return copy._reconstruct(value, memo, *reduced)  # type: ignore[attr-defined]
 
 
-def _initializer(cls: type, can_carry: bool, own_method: Method | None) -> Method:
+def _initializer(cls: Any, can_carry: bool, own_method: Method | None) -> Method:
     """Return the wrapper for ``__init__``, which is all that `dataclasses.replace` and ``attrs.evolve`` call."""
 
     def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -88,6 +86,8 @@ def _initializer(cls: type, can_carry: bool, own_method: Method | None) -> Metho
             super(cls, self).__init__(*args, **kwargs)
         else:
             own_method(self, *args, **kwargs)
+            if cls.__init__ is not initialize:
+                follow_copies(cls, can_carry=can_carry)
         caller = sys._getframe().f_back
         if caller is None or type(self) is not cls:
             return

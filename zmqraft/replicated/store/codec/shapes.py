@@ -17,7 +17,7 @@ from functools import cached_property
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
-from zmqraft.replicated.store.codec import copies
+from zmqraft.replicated.store.codec.copies import carry
 from zmqraft.replicated.store.codec.frozen import copy_as, freeze, guard_class, read_only_class, read_only_vars_class
 from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
 from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOWN
@@ -113,7 +113,6 @@ class Shape(Kind):
         # To serialize `Base | Sub`, pydantic looks for the exact type of the value. Failing that, it takes the first
         # class that fits, and so omits the fields that `Base` lacks.
         self.keeps_type = is_mutable and has_dict and any(map(_is_model_or_dataclass, cls.__mro__[1:]))
-        self._follows_copies = False
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
@@ -135,16 +134,6 @@ class Shape(Kind):
         """The class of the ``__dict__`` of a read-only instance. The first use makes `cls` respect that."""
         guard_class(self.cls)
         return read_only_vars_class(_cached_properties(self.cls))
-
-    def follow_copies(self) -> None:
-        """From now on, give the copies of an instance its unknown fields."""
-        if not self._follows_copies:
-            copies.follow_copies(self.cls, can_carry=self.can_carry)
-            self._follows_copies = True
-
-    def values_of(self, value: Any) -> list[Any]:
-        """Return the values of the fields of an instance, with `UNSET` for a missing one."""
-        return [getattr(value, name, UNSET) for name in self.names]
 
     def split(self, value: Any) -> Sequence[Any]:
         if self._descriptors:
@@ -174,7 +163,7 @@ class Shape(Kind):
 
     def _parts(self, value: Any) -> list[Any]:
         """Like `split`, but without its checks, since an upgrade may copy an instance before it sets all fields."""
-        return self.values_of(value)
+        return [getattr(value, name, UNSET) for name in self.names]
 
     def _is_cache(self, name: str) -> bool:
         return isinstance(getattr(self.cls, name, None), cached_property)
@@ -196,7 +185,7 @@ class Shape(Kind):
     def _thaw(self, value: Any) -> Any:
         """Return a shallow, mutable copy of a read-only instance."""
         thawed = self.join(self._parts(value))
-        copies.carry(value, thawed, can_carry=self.can_carry)
+        carry(value, thawed, can_carry=self.can_carry)
         return thawed
 
 
@@ -244,7 +233,8 @@ class ModelShape(Shape):
             and value.__pydantic_private__ is None
             and value.__pydantic_fields_set__ == self.defaults.keys()
         )
-        return [*super()._parts(value), None if is_trivial else self.state(value)]
+        fields = vars(value)  # getattr would warn about deprecated fields
+        return [*(fields.get(name, UNSET) for name in self.names), None if is_trivial else self.state(value)]
 
     def join_frozen(self, parts: list[Any]) -> Any:
         value = super().join_frozen(parts)
@@ -252,10 +242,6 @@ class ModelShape(Shape):
             if getattr(value, name) is not None:
                 object.__setattr__(value, name, freeze(getattr(value, name)))
         return value
-
-    def values_of(self, value: Any) -> list[Any]:
-        fields = vars(value)  # getattr would warn about deprecated fields
-        return [fields.get(name, UNSET) for name in self.names]
 
     def _build(self, cls: Any, parts: list[Any]) -> Any:
         self._check_count(parts)

@@ -20,7 +20,7 @@ _REPLACED: Final = "__zmqraft_replaced__"
 def wrap_method(cls: type, name: str, make_wrapper: Callable[[Method | None], Method]) -> None:
     """Replace a method, unless that was done before. ``make_wrapper`` gets it, or None if ``cls`` defines none."""
     member = vars(cls).get(name)
-    if _is_wrapper(member):
+    if is_wrapper(member):
         return
     method = getattr(cls, name, None)
     wrapper = make_wrapper(None if member is None else method)
@@ -34,12 +34,13 @@ def own_members(cls: type) -> dict[str, Any]:
     """Return ``vars(cls)`` as it would be without `wrap_method`."""
     members = vars(cls).copy()
     for name, member in [*members.items()]:
-        if _is_wrapper(member):
+        if is_wrapper(member):
             members[name] = getattr(member, _REPLACED)
             if members[name] is None:
                 del members[name]
     return members
 
 
-def _is_wrapper(member: object) -> bool:
+def is_wrapper(member: object) -> bool:
+    """Return whether `wrap_method` has added a member of a class."""
     return type(member) is FunctionType and hasattr(member, _REPLACED)
