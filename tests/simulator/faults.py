@@ -22,6 +22,7 @@ from simulator.environment import Violation
 from simulator.fault_plan import Fault
 from simulator.peer import SimulatedPeer
 from simulator.repair import SimulatedRepair
+from support.storage.logs import metadata_ranges
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.quorum import is_quorum
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError
@@ -943,7 +944,7 @@ def _hits_last_groups(disk: SimulatedDisk, path: str, span: range) -> bool:
             return False
         marks = [mark_of(checksum) for checksum in file.checksums(0, file.count)]
         first = file.first_index + max((at for at, mark in enumerate(marks) if mark == MARK_DURABLE), default=0)
-        checksums = range(file.metadata_ranges(first)[1].start, file.metadata_ranges(file.last_index)[1].stop)
+        checksums = range(metadata_ranges(file, first)[1].start, metadata_ranges(file, file.last_index)[1].stop)
         entries = range(file.file_offset(first), file.file_offset(file.last_index + 1))
         has_header = span.start < file.checksums_offset < span.stop
     return not has_header and any(span.start < part.stop and part.start < span.stop for part in (checksums, entries))

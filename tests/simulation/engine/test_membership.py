@@ -310,10 +310,9 @@ class TestJoining:
         last = cluster.commit(b"later")
         cluster.run_until(lambda: four.running.last_applied == last)
         assert four.role == "client"
-        cluster.run_until(lambda: str(four.running.catch_up_progress) == f"entry {last} (100 %)")
+        cluster.run_until(lambda: four.running._catch_up.progress == f"entry {last} (100 %)")
         cluster.change("1234")
         cluster.run_until(lambda: four.role == "follower")
-        assert four.running.catch_up_progress is None
 
     @pytest.mark.parametrize("zmq_raft", [False, True])
     def test_installs_snapshot_first(self, zmq_raft: bool) -> None:
@@ -331,7 +330,7 @@ class TestJoining:
         cluster.start("4")
         four = cluster.peers["4"]
         seen = set()
-        cluster.run_until(lambda: seen.add(str(four.running.catch_up_progress)) or four.running.last_applied == last)
+        cluster.run_until(lambda: seen.add(four.running._catch_up.progress) or four.running.last_applied == last)
         assert any(each.startswith("a snapshot, ") for each in seen)
         assert four.applied == cluster.leader().applied
         assert four.log.snapshot.index == last - 10

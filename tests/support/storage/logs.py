@@ -10,6 +10,7 @@ from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server.engine.peers.inbound import unpack_append
 from zmqraft.storage import FileLog, FileSystem
+from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 from zmqraft.testing.contracts.entries import (
     batch_of,
     expire_request_ids,
@@ -92,3 +93,11 @@ class LogOracle:
         for position, entry in enumerate(found):
             assert entry.index == position + 1
             assert entry in self.written[entry.index]
+
+
+def metadata_ranges(file: IndexFile, index: int) -> tuple[range, range]:
+    """Return the byte ranges in a file that hold the end offset and the checksum of an entry."""
+    position = 4 * (index - file.first_index)
+    offset = TABLE_OFFSET + position
+    checksum = file.checksums_offset + position
+    return range(offset, offset + 4), range(checksum, checksum + 4)

@@ -155,7 +155,7 @@ def test_any_value_round_trips_with_the_same_bytes_in_both_builds(value: Any) ->
     scopes = [codec.scope() for codec in CODECS]
     for scope in scopes:
         scope.decode(data)
-        scope.decode_frozen(data)
+        scope.decode(data, is_frozen=True)
     assert len({scope.decoded_size for scope in scopes}) == 1
     assert scopes[0].decoded_size >= 2 * len(data)
 
@@ -484,7 +484,7 @@ def test_old_code_keeps_unknown_fields(module: Any, kind: str) -> None:
 def test_read_only_value_keeps_unknown_fields(module: Any, kind: str) -> None:
     versions = Versions(module, kind)
     scope = versions.old.scope()
-    record = scope.encode(scope.decode_frozen(versions.record))
+    record = scope.encode(scope.decode(versions.record, is_frozen=True))
     assert versions.new.decode(record) == versions.new.decode(versions.record)
 
 

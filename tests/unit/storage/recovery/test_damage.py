@@ -17,7 +17,7 @@ import pytest
 
 from simulator.disk import SimulatedDisk
 from support.storage.crash_scenarios import SETTINGS, open_log, open_state
-from support.storage.logs import batch_of, compact_to, read_all, request_id_at
+from support.storage.logs import batch_of, compact_to, metadata_ranges, read_all, request_id_at
 from zmqraft.api import SnapshotContext
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.protocol import EntryType, LogEntry
@@ -147,7 +147,7 @@ def is_like_torn_write(intact: SimulatedDisk, damage: Damage, first_lost: int) -
         if damage.span.stop > file.file_offset(first):
             return first_lost >= first
         # The checksums hold the marks, so without them, the last group seems to begin earlier.
-        return all(file.metadata_ranges(index)[1].start in damage.span for index in (first_lost, first))
+        return all(metadata_ranges(file, index)[1].start in damage.span for index in (first_lost, first))
 
 
 PATHS = ["/data/snap", STATE_PATH, *(f"/data/log/00000/00/00/{first:014x}.rlog" for first in FIRST_INDEXES)]

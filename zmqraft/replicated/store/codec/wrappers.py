@@ -31,14 +31,9 @@ def wrap_method(cls: type, name: str, make_wrapper: Callable[[Method | None], Me
 
 
 def own_members(cls: type) -> dict[str, Any]:
-    """Return ``vars(cls)`` as it would be without `wrap_method`."""
-    members = vars(cls).copy()
-    for name, member in [*members.items()]:
-        if is_wrapper(member):
-            members[name] = getattr(member, _REPLACED)
-            if members[name] is None:
-                del members[name]
-    return members
+    """Return ``vars(cls)`` as it would be without `wrap_method`, except for the members that are None."""
+    members = {name: getattr(each, _REPLACED) if is_wrapper(each) else each for name, each in vars(cls).copy().items()}
+    return {name: each for name, each in members.items() if each is not None}
 
 
 def is_wrapper(member: object) -> bool:
