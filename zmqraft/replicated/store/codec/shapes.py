@@ -318,15 +318,11 @@ def _runs_own_code(cls: Any) -> bool:
         has_hook = getattr(cls, "__pydantic_post_init__", None) or getattr(cls, "__pydantic_custom_init__", None)
         if has_hook or hooks.model_validators or hooks.field_validators or hooks.root_validators:
             return True
-    elif _has_handwritten_init(cls):
-        return True
+    else:
+        init = next(members["__init__"] for members in map(own_members, cls.__mro__) if "__init__" in members)
+        if hasattr(init, "__code__") and not init.__code__.co_filename.startswith("<"):
+            return True  # The `__init__` is handwritten. A generated one has a file name such as "<string>".
     return any(hasattr(cls, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
-
-
-def _has_handwritten_init(cls: type) -> bool:
-    initializer = next(members["__init__"] for members in map(own_members, cls.__mro__) if "__init__" in members)
-    # A generated one has a file name such as "<string>".
-    return hasattr(initializer, "__code__") and not initializer.__code__.co_filename.startswith("<")
 
 
 def _converted(default: Default | None, convert: Callable[[Any], Any]) -> Default | None:
