@@ -489,8 +489,8 @@ class Agent:
         orphans = [orphan for orphan in compatibility.orphans(self.catalog, store) if not orphan.startswith(ignored)]
         if unreadable := [orphan for orphan in orphans if orphan.startswith(UNREADABLE_KINDS)]:
             logger.warning(
-                "%s: the stored values that use %s cannot be read, because this code lacks that definition. The data "
-                "is kept. To read it, deploy code that has the definition",
+                "%s: the stored values that use %s cannot be read, unless it is only in fields that this code lacks. "
+                "The data is kept. To read it, deploy code that has the definition",
                 self.id,
                 " or ".join(unreadable),
             )

@@ -302,10 +302,10 @@ def orphans(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "orphaned data",
                 (),
-                f"No member's code has the stored {orphan}, so the values that use it cannot be read.",
-                "Deploy code that defines it. Or overwrite or delete those values, and then restart a member, so that "
-                "it searches the data again. If only fields that the code lacks have it, all values can be read: "
-                "zmqraft check tells.",
+                f"No member's code has the stored {orphan}, so the values that use it cannot be read, unless it is "
+                "only in fields that the code lacks.",
+                "Run zmqraft check. If that reports no error, leave the data for the newer code. Otherwise, deploy "
+                "code that defines it, or replace the values that it names, and restart a member to search again.",
             )
         elif orphan.startswith("object "):
             yield Finding(

@@ -381,8 +381,7 @@ def test_replace_keeps_the_unknown_field_after_pydantic_has_replaced_the_constru
     data = Codec(owners=[], types=[new]).encode(new("ada", paid=True))
     hold = codec.decode(data)
     if is_built_first:
-        pydantic.dataclasses.rebuild_dataclass(Hold)
-        hold = codec.decode(data)
+        pydantic.TypeAdapter(Any).dump_json(hold)
     for _ in range(2):
         assert unknown_fields(dataclasses.replace(hold, user="bob")) == {"paid": True}
 

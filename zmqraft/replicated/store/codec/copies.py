@@ -29,11 +29,13 @@ _ORIGINALS: Final[dict[tuple[str | None, str], str]] = {
 
 def follow_copies(cls: Any, *, can_carry: bool) -> None:
     """Make the copies of a class's instances keep their unknown fields. ``can_carry`` is that of its `Shape`."""
-    # A class may get a new `__init__` at any time, as a pydantic dataclass does when its annotations are resolved.
-    if cls.__init__ is not object.__init__ and not hasattr(cls, "__pydantic_fields_set__"):
-        wrap_method(cls, "__init__", partial(_initializer, cls, can_carry))
     if is_wrapper(vars(cls).get("__deepcopy__")):
         return
+    if hasattr(cls, "__dataclass_fields__") and not getattr(cls, "__pydantic_complete__", True):
+        # Otherwise, pydantic would complete the class at its first use, and replace the wrapper of `__init__`.
+        sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, raise_errors=False)
+    if cls.__init__ is not object.__init__ and not hasattr(cls, "__pydantic_fields_set__"):
+        wrap_method(cls, "__init__", partial(_initializer, cls, can_carry))
     names = ["__replace__", "_replace"] if issubclass(cls, tuple) else ["__replace__"]
     for name in [*filter(partial(hasattr, cls), names), "__copy__", "__deepcopy__"]:
         wrap_method(cls, name, partial(_copier, cls, name, can_carry))
@@ -78,7 +80,7 @@ def _default_copy(value: Any, memo: dict[int, Any] | None = None) -> Any:
     return copy._reconstruct(value, memo, *reduced)  # type: ignore[attr-defined]
 
 
-def _initializer(cls: Any, can_carry: bool, own_method: Method | None) -> Method:
+def _initializer(cls: type, can_carry: bool, own_method: Method | None) -> Method:
     """Return the wrapper for ``__init__``, which is all that `dataclasses.replace` and ``attrs.evolve`` call."""
 
     def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -86,8 +88,6 @@ def _initializer(cls: Any, can_carry: bool, own_method: Method | None) -> Method
             super(cls, self).__init__(*args, **kwargs)
         else:
             own_method(self, *args, **kwargs)
-            if cls.__init__ is not initialize:
-                follow_copies(cls, can_carry=can_carry)
         caller = sys._getframe().f_back
         if caller is None or type(self) is not cls:
             return
