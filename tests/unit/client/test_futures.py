@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import (
@@ -84,6 +85,7 @@ def test_python_has_added_nothing_to_future() -> None:
     assert methods == {
         *("add_done_callback", "cancel", "cancelled", "done", "exception", "result", "running", "set_exception"),
         *("set_result", "set_running_or_notify_cancel", "_Future__get_result", "_invoke_callbacks"),
+        *(["_get_snapshot"] if sys.version_info >= (3, 15) else []),
     }
 
 
@@ -153,6 +155,20 @@ def test_asyncio_can_wrap_it() -> None:
 
     with closing(Submissions("client")) as tracker:
         asyncio.run(scenario(tracker))
+
+
+@pytest.mark.parametrize(
+    ("ending", "expected"),
+    [("result", (True, False, 1, None)), ("error", (True, False, None, ERROR)), ("cancel", (True, True, None, None))],
+)
+def test_snapshot_retrieves_only_an_outcome(ending: str, expected: tuple[object, ...]) -> None:
+    with closing(Submissions("client")) as tracker:
+        future = tracker.track(SubmittedFuture(tracker))
+        assert future._get_snapshot() == (False, False, None, None)
+        assert not future.is_retrieved
+        ENDINGS[ending](future)
+        assert future._get_snapshot() == expected
+        assert future.is_retrieved == (ending != "cancel")
 
 
 @pytest.mark.parametrize("method", ["result", "exception"])
