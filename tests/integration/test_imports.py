@@ -125,3 +125,37 @@ def test_lazy_exports_act_like_others(name: str) -> None:
 def test_package_of_objects_imports_none_of_its_modules(tmp_path: Path) -> None:
     """Python locks a module before it imports the package. If the package waited for that lock, threads would fail."""
     assert imported_by("import zmqraft.replicated", tmp_path, rf"{OBJECTS}\.") == []
+
+
+@pytest.mark.parametrize("is_used_before", [False, True])
+@pytest.mark.parametrize("home", ["zmqraft", "zmqraft.client", "zmqraft.client.clients"])
+def test_patch_of_an_export_lasts_as_long_as_its_block(tmp_path: Path, home: str, is_used_before: bool) -> None:
+    code = f"""
+from unittest import mock
+import zmqraft
+if {is_used_before}:
+    zmqraft.ZmqRaftClient
+with mock.patch("{home}.ZmqRaftClient") as patched:
+    assert zmqraft.ZmqRaftClient is patched
+assert isinstance(zmqraft.ZmqRaftClient, type)
+"""
+    done = run_python(code, tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_module_that_is_imported_during_a_patch_keeps_no_mock(tmp_path: Path) -> None:
+    code = """
+import contextlib, sys
+from unittest import mock
+import zmqraft.client
+with contextlib.ExitStack() as patches:
+    for name in zmqraft.client.__all__:
+        patches.enter_context(mock.patch(f"zmqraft.client.{name}"))
+    from zmqraft import *
+    import zmqraft.asyncio.replicated, zmqraft.backup.download, zmqraft.monitor, zmqraft.testing, zmqraft.utils
+for name, module in sys.modules.copy().items():
+    if name.startswith("zmqraft") and any(isinstance(each, mock.Mock) for each in vars(module).values()):
+        print(name)
+"""
+    done = run_python(code, tmp_path)
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr

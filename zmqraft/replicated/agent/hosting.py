@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
+from zmqraft._lazy import finish_imports
 from zmqraft._logging import get_logger
 from zmqraft._process import lower_switch_interval
 from zmqraft.client.arguments import ClientOptions
@@ -27,6 +28,7 @@ from zmqraft.replicated.caller.calls import value_types
 from zmqraft.replicated.caller.session import CallSession, SessionDriver
 from zmqraft.replicated.leader.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.codec.kinds import preload_zones
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.host.interface import local_urls, resolve_urls
 from zmqraft.server.host.local_updates import PrivateContext
@@ -53,6 +55,9 @@ class RealAgentPlatform:
     skip_idle_time: Callable[[float], bool] | None = None
 
     def __init__(self, options: ClientOptions) -> None:
+        # Do this now, because a background thread may create the member's peer.
+        finish_imports()
+        preload_zones()
         self._options = options
         # SystemRandom has no state, so forked workers cannot generate the same ids.
         self.random: random.Random = random.SystemRandom()

@@ -17,6 +17,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from zmqraft._lazy import preload
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft._process import AFTER_FORK
 from zmqraft.config.settings import WebMonitorSettings
@@ -151,6 +152,7 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
     # A forked child would otherwise hold the port after its parent exits.
     AFTER_FORK.add(listener, socket.socket.close)
     server = uvicorn.Server(config)
+    preload("uvicorn.loops.asyncio", "anyio._backends._asyncio")
     thread = threading.Thread(target=server.run, args=([listener],), name=_THREAD_NAME, daemon=True)
     thread.start()
     logger.info("the web monitor is at %s", settings.url)

@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
+from zmqraft._lazy import preload
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec.frozen import freeze
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, PYDANTIC_PREFIX, STANDARD_PREFIX
@@ -224,6 +225,14 @@ def _is_alias(flag: Enum, members: Mapping[str, Enum]) -> bool:
 def _zone_keys() -> frozenset[str]:
     """Return the keys of all time zones. ZoneInfo would treat any other key as a path or a package to load."""
     return frozenset(zoneinfo.available_timezones())
+
+
+@cache
+def preload_zones() -> None:
+    """Load the modules that `zoneinfo` would import when a peer's thread first meets a time zone."""
+    regions = {key.rpartition("/")[0] for key in _zone_keys()}
+    if "tzdata" in sys.modules:  # It has a package for each region.
+        preload(*(f"tzdata.zoneinfo.{region.replace('/', '.')}" for region in regions if region))
 
 
 def _split_zone(value: datetime | time) -> tuple[int | None, str | None]:
