@@ -20,7 +20,7 @@ EFFECTS = {
     "garbage collector": (["gc.disable(", "gc.freeze(", "gc.set_threshold("], {"_process"}),
     "C's `rand()`": (["srand("], {"binding"}),
     "logging": (["addFilter(", "filters.insert("], {"_logging", "server"}),
-    "exit": (["atexit.register"], {"_process", "connection", "peer"}),
+    "exit": (["atexit.register"], {"_logging", "_process", "connection", "peer"}),
 }
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -11,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.clusters.local_cluster import free_url, wait_for
-from support.process import Process, run_process, run_python
+from support.process import Process, run_process, run_program, run_python
 from zmqraft import LogEntry, ProducerError, StateMachineBase
 from zmqraft.testing import LocalCluster
 
@@ -72,6 +74,20 @@ async def main():
 asyncio.run(main())
 """,
 }
+PROGRAMS["first import in an exit hook"] = """
+import atexit
+atexit.register(produce)
+"""
+PROGRAMS["handler that logging flushes"] = """
+import functools, logging.handlers
+producer = functools.cache(lambda: zmqraft.ZmqRaftProducer.from_config("cluster.yaml"))
+target = logging.Handler()
+target.emit = lambda record: producer().send(record.msg)
+buffer = logging.handlers.MemoryHandler(2 * len(EVENTS), target=target)
+for event in EVENTS:
+    buffer.handle(logging.makeLogRecord({"msg": event, "levelno": logging.INFO}))
+producer()
+"""
 PROGRAMS["closing generator"] = PROGRAMS["abandoned generator"].format(steps=3)
 PROGRAMS["abandoned generator"] = PROGRAMS["abandoned generator"].format(steps=0)
 PROGRAMS["exit in another task"] = PROGRAMS["block in another task"].format(end="sys.exit()")
@@ -81,9 +97,14 @@ import celery
 app = celery.Celery("tasks", broker="filesystem://")
 app.conf.broker_transport_options = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), "broker")
 
+def send_at_shutdown():
+    # The first writer connects the receiver of zmqraft.
+    zmqraft.ZmqRaftProducer.from_config("cluster.yaml").close()
+    celery.signals.worker_process_shutdown.connect(lambda **_: produce(), weak=False)
+
 @app.task(name="send")
 def send():
-    produce()
+    {task}
 
 @celery.signals.worker_ready.connect
 def begin(**_):
@@ -108,13 +129,111 @@ def test_exit_waits(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     assert logged(cluster) == [*range(COUNT)], result.stderr
 
 
-def test_celery_worker_waits(cluster: LocalCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("task", ["produce()", "send_at_shutdown()"])
+def test_celery_worker_waits(task: str, cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "broker").mkdir()
-    (tmp_path / "tasks.py").write_text(HEAD + CELERY)
+    (tmp_path / "tasks.py").write_text(HEAD + CELERY.format(task=task))
     # The child process ends right after its task.
     arguments = ("-A", "tasks", "worker", "--concurrency", "1", "--max-tasks-per-child", "1")
     with Process(sys.executable, "-m", "celery", *arguments, cwd=tmp_path, group=True):
         wait_for(lambda: logged(cluster) == [*range(COUNT)], "all updates")
+
+
+@pytest.mark.parametrize("moment", ["early", "thread", "finalizer"])
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_worker_waits(method: str, moment: str, cluster: LocalCluster, tmp_path: Path) -> None:
+    result = run_program("exiting_worker", method, moment, cwd=tmp_path)
+    assert logged(cluster) == [*range(100)], result.stderr
+
+
+WRITERS = ["producer", "asyncio producer", "client", "asyncio client", "peer", "asyncio peer"]
+#: By ending: the exit status in a working cluster, or None if it does not wait. Then the status during an outage, and
+#: what standard error says for a producer and for the futures.
+ENDINGS = {
+    "block": (0, 1, "ProducerError", "RequestTimeoutError"),
+    "exception": (1, 1, "3 update(s)", "3 submitted update(s)"),
+    "exit": (0, 1, "3 update(s)", "3 submitted update(s)"),
+    "interrupt": (None, -signal.SIGINT, "3 update(s)", "3 submitted update(s)"),
+    "close": (0, 1, "ProducerError", "RequestTimeoutError"),
+    "close in hook": (0, 0, "ProducerError", "RequestTimeoutError"),
+    "unclosed": (0, 0, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
+    "send in hook": (0, 0, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
+    "signal": (None, -signal.SIGTERM, "", ""),
+}
+#: These need the writer's event loop, which has ended before the hooks run.
+OMITTED = [
+    ("asyncio client", "close in hook"),
+    ("asyncio client", "send in hook"),
+    ("asyncio producer", "send in hook"),
+]
+CASES = [case for case in itertools.product(WRITERS, ENDINGS) if case not in OMITTED]
+
+
+@pytest.mark.parametrize(("writer", "ending"), CASES)
+def test_table_of_endings(writer: str, ending: str, tmp_path: Path) -> None:
+    status, outage_status, producer_text, futures_text = ENDINGS[ending]
+    if status is not None:
+        result = run_program("ending", writer, ending, 1e6, free_url(), cwd=tmp_path)
+        assert (result.returncode, result.stdout.split()) == (status, ["1", "2", "3"]), result.stderr
+        assert "update(s)" not in result.stderr
+
+    urls = [free_url() for _ in range(3)]
+    result = run_program("ending", writer, ending, 1e6 if status is None else 0.1, *urls, cwd=tmp_path)
+    assert result.returncode == outage_status, result.stderr
+    assert (producer_text if "producer" in writer else futures_text) in result.stderr
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_outage_delays_the_exit_of_a_worker_once(method: str, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(f"""
+import multiprocessing, zmqraft
+from zmqraft.client.io import endings, stalls
+def work():
+    endings.STALL_TIMEOUT_S = 0.1
+    endings.Stall = lambda ask: print("waiting", flush=True) or stalls.Stall(ask)
+    zmqraft.ZmqRaftProducer("{free_url()}").send(b"event")
+if __name__ == "__main__":
+    multiprocessing.get_context("{method}").Process(target=work).start()
+""")
+    result = run_process(sys.executable, "program.py", cwd=tmp_path)
+    assert (result.stdout, result.stderr.count("exits with 1 update(s)")) == ("waiting\n", 1)
+
+
+def test_error_reaches_stderr_after_logging_has_closed_its_handlers(tmp_path: Path) -> None:
+    code = f"""
+import logging, zmqraft.client.io.endings
+logging.basicConfig(filename="log", filemode="w")
+zmqraft.client.io.endings.STALL_TIMEOUT_S = 0.1
+zmqraft.ZmqRaftProducer("{free_url()}").send(b"event")
+"""
+    assert "exits with 1 update(s)" in run_python(code, tmp_path).stderr
+
+
+@pytest.mark.parametrize(
+    ("writer", "end"),
+    [("client.submit", "client.close()"), ("peer.submit", "peer.close()"), ("producer.send", "pass")],
+)
+def test_long_batch_is_waited_for(writer: str, end: str, tmp_path: Path) -> None:
+    """The batch takes twice as long as a stall may, and each of its entries a twentieth."""
+    code = f"""
+import os, time, zmqraft
+from zmqraft.client.io import endings, submissions
+endings.STALL_TIMEOUT_S = submissions.STALL_TIMEOUT_S = 3
+class Slow(zmqraft.StateMachineBase):
+    def apply(self, entry):
+        time.sleep(0.15)
+        os.write(1, b".")
+peer = zmqraft.ZmqRaft.local(Slow, "data")
+peer.start()
+client = zmqraft.ZmqRaftClient.from_config("data/zmqraft.json", timeout=None)
+producer = zmqraft.ZmqRaftProducer.from_config("data/zmqraft.json")
+peer.read_index()
+futures = [{writer}(b"event") for _ in range(40)]
+{end}
+"""
+    result = run_python(code, tmp_path)
+    assert (result.returncode, result.stdout) == (0, "." * 40), result.stderr
+    assert "update(s)" not in result.stderr
 
 
 @pytest.mark.parametrize("end", ["pass", "raise KeyboardInterrupt"])

@@ -147,7 +147,7 @@ def test_close_raises_only_for_a_lost_update_that_was_pending() -> None:
             return True
 
     for errors in ([CommandError("rejected")], [CommandError("rejected"), DiskFullError("pending")]):
-        tracker = submissions.Submissions("client")
+        tracker = submissions.Submissions("client", lambda _: None)
         tracker.track(submissions.SubmittedFuture(tracker)).set_exception(DiskFullError("earlier"))
         pending = [(tracker.track(submissions.SubmittedFuture(tracker)), error) for error in errors]
         with pytest.raises(DiskFullError, match="pending") if len(errors) > 1 else contextlib.nullcontext():
@@ -158,12 +158,7 @@ def test_close_raises_only_for_a_lost_update_that_was_pending() -> None:
 
 
 @pytest.mark.parametrize("end", ["close", "exception"])
-def test_wait_that_gives_up_leaves_no_update_unsent(
-    submitter: Submitter, monkeypatch: pytest.MonkeyPatch, end: str
-) -> None:
-    # The window is lifted at once, so the wait is long enough for any machine.
-    monkeypatch.setattr(submissions, "LIFT_LEAD_S", 11.0)
-
+def test_updates_are_sent_while_the_state_machine_is_busy(submitter: Submitter, end: str) -> None:
     def finish_once_committed() -> None:
         url = getattr(submitter.target, "url", None) or submitter.target._session.peer_urls[0]
         with ZmqRaftClient(url, secret=SECRET) as client:
@@ -201,7 +196,7 @@ def test_block_waits_after_exception(submitter: Submitter, error: BaseException)
 def test_unretrieved_error_is_raised_or_logged(
     warnings: Callable[[], list[str]], status: int, raised: type[BaseException]
 ) -> None:
-    tracker = submissions.Submissions("client")
+    tracker = submissions.Submissions("client", lambda _: None)
     future = tracker.track(submissions.SubmittedFuture(tracker))
     future.set_exception(CommandError("rejected"))
     with pytest.raises(CommandError) if raised is CommandError else contextlib.nullcontext():
@@ -213,7 +208,7 @@ def test_unretrieved_error_is_raised_or_logged(
 @pytest.mark.quick("False")
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_lost_update_comes_before_command_error(is_dropped: bool) -> None:
-    tracker = submissions.Submissions("client")
+    tracker = submissions.Submissions("client", lambda _: None)
     futures = []
     for error in (CommandError("rejected"), DiskFullError("full"), CommandError("rejected")):
         futures.append(tracker.track(submissions.SubmittedFuture(tracker)))
@@ -264,7 +259,7 @@ class VirtualWait:
     def __init__(self, interruption: BaseException | None = None) -> None:
         self.now = 0.0
         self._interruptions = [interruption] if interruption else []
-        self._tracker = submissions.Submissions("client")
+        self._tracker = submissions.Submissions("client", lambda _: None)
         self._future = self._tracker.track(submissions.SubmittedFuture(self._tracker))
 
     def set(self) -> None:
@@ -523,7 +518,7 @@ multiprocessing.get_context("fork").Process(target=produce).start()
 
 
 def test_exit_waits_while_updates_finish_but_only_briefly_for_later_ones() -> None:
-    tracker = submissions.Submissions("client")
+    tracker = submissions.Submissions("client", lambda _: None)
     futures = [tracker.track(submissions.SubmittedFuture(tracker)) for _ in range(100)]
 
     class SlowCluster:
@@ -549,7 +544,7 @@ def test_exit_waits_while_updates_finish_but_only_briefly_for_later_ones() -> No
 
 @pytest.mark.quick
 def test_only_one_dropped_error_is_kept() -> None:
-    tracker = submissions.Submissions("client")
+    tracker = submissions.Submissions("client", lambda _: None)
     references = []
     for _ in range(100):
         error = CommandError("rejected")

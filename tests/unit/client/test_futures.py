@@ -93,7 +93,7 @@ def test_python_has_added_nothing_to_future() -> None:
 def test_behaves_like_a_standard_future(endings: Sequence[str]) -> None:
     expected = transcript(PlainFuture(), endings)
     assert transcript(RequestFuture(), endings) == expected
-    with closing(Submissions("client")) as tracker:
+    with closing(Submissions("client", lambda _: None)) as tracker:
         assert transcript(tracker.track(SubmittedFuture(tracker)), endings) == expected
 
 
@@ -153,7 +153,7 @@ def test_asyncio_can_wrap_it() -> None:
         assert wrapped[2].cancelled()
         assert futures[3].cancelled()
 
-    with closing(Submissions("client")) as tracker:
+    with closing(Submissions("client", lambda _: None)) as tracker:
         asyncio.run(scenario(tracker))
 
 
@@ -173,7 +173,7 @@ def test_snapshot_retrieves_only_an_outcome(ending: str, expected: tuple[object,
 
 @pytest.mark.parametrize("method", ["result", "exception"])
 def test_wait_that_times_out_retrieves_no_error(method: str) -> None:
-    with closing(Submissions("client")) as tracker:
+    with closing(Submissions("client", lambda _: None)) as tracker:
         future = tracker.track(SubmittedFuture(tracker))
         assert outcome_of(getattr(future, method), 0) is TimeoutError
         future.set_exception(ValueError("rejected"))

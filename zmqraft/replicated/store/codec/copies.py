@@ -80,7 +80,7 @@ def _default_copy(value: Any, memo: dict[int, Any] | None = None) -> Any:
     return copy._reconstruct(value, memo, *reduced)  # type: ignore[attr-defined]
 
 
-def _initializer(cls: type, can_carry: bool, own_method: Method | None) -> Method:
+def _initializer(cls: Any, can_carry: bool, own_method: Method | None) -> Method:
     """Return the wrapper for ``__init__``, which is all that `dataclasses.replace` and ``attrs.evolve`` call."""
 
     def initialize(self: Any, /, *args: Any, **kwargs: Any) -> None:
