@@ -42,6 +42,7 @@ def work() -> None:
 if __name__ == "__main__":
     if moment == "early" and method == "fork":
         os.register_at_fork(after_in_child=producer)
+    multiprocessing.set_forkserver_preload([])  # Otherwise, newer servers import this module themselves.
     worker = multiprocessing.get_context(method).Process(target=work)  # type: ignore[attr-defined]
     worker.start()
     worker.join()

@@ -74,10 +74,8 @@ async def main():
 asyncio.run(main())
 """,
 }
-PROGRAMS["first import in an exit hook"] = """
-import atexit
-atexit.register(produce)
-"""
+if sys.version_info[:2] != (3, 12):  # That version starts no thread during its exit, so the constructor raises.
+    PROGRAMS["first import in an exit hook"] = "import atexit; atexit.register(produce)"
 PROGRAMS["handler that logging flushes"] = """
 import functools, logging.handlers
 producer = functools.cache(lambda: zmqraft.ZmqRaftProducer.from_config("cluster.yaml"))
