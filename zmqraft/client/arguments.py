@@ -48,7 +48,8 @@ class ClientOptions:
         broadcast_timeout: The idle timeout after which a subscriber searches for the leader again. Leaders
             publish a heartbeat every 0.5 seconds.
         in_flight_max: The maximum number of updates in flight; further updates wait. They also wait while 64 MiB are in
-            flight. Saturating a leader takes thousands of updates.
+            flight. Saturating a leader takes thousands of updates, but other calls wait until the state machine has
+            applied them.
         data_size_max: The maximum size of one update. Peers ignore updates above their ``max_log_entry_data_size``
             setting, which has the same default.
         frame_size_max: The maximum size of a received frame. A peer that exceeds it is disconnected. Allow for several

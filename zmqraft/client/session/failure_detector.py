@@ -12,7 +12,9 @@ If the leader refuses connections, its followers elect a successor within millis
 and more often.
 
 An overdue reply does not always mean that the peer has failed. The `Liveness` of each request says which other
-evidence proves that the peer is alive.
+evidence proves that the peer is alive. A slow state machine can delay an accepted update for any time, and on a new
+connection, the session's queries would start over at the end of its backlog. So while an accepted update waits, the
+client sends *quorum probes*: a ReadIndex, which only a leader with a quorum answers.
 
 The timeout adapts to the network. It is extended by the duration of the handshake and for large requests, and it does
 not run while part of a message is being transferred. It backs off if the same peer has timed out before. Polling
@@ -43,6 +45,10 @@ _LARGE_SIZE: Final = 64 * 1024
 _TRANSFER_RATE_MIN: Final = 500_000
 #: Maximum backoff, as a multiple of the RPC timeout.
 _BACKOFF_MAX: Final = 16
+#: Interval of quorum probes, as a fraction of the RPC timeout. One of them may be left out, behind another probe.
+_QUORUM_INTERVAL_RATIO: Final = 1 / 3
+#: An accepted update is sent again after this many RPC timeouts without a commit, in case its reply was lost.
+_ACCEPTED_PATIENCE: Final = 4
 #: Maximum allowance for the latency of a busy leader, as a multiple of the RPC timeout.
 _QUEUE_DELAY_RATIO_MAX: Final = 4
 
@@ -52,6 +58,8 @@ class Action(enum.Enum):
 
     #: Send the peer a request that it answers at once, unless one is outstanding.
     PROBE = enum.auto()
+    #: Like PROBE, but the peer answers only once a quorum has confirmed its leadership.
+    PROBE_QUORUM = enum.auto()
     #: Ask another peer who the leader is.
     POLL = enum.auto()
     #: The peer is alive, but has probably lost the `FailureDetector.oldest` request. Send it again.
@@ -112,6 +120,10 @@ class FailureDetector:
         self._extended_until = -math.inf
         #: Time of the next probe, whether or not a reply is outstanding.
         self._probe_at = math.inf
+        #: Time of the next quorum probe, if an accepted update still waits by then.
+        self._quorum_probe_at = math.inf
+        #: Time of the last reply to a quorum probe.
+        self._quorum_at = -math.inf
         #: How long a reply may take before the peer is probed, in seconds.
         self._poll_delay_s = self._poll_interval_s
         #: When the peer first refused a reconnect, or None if it has not done so since its last reply.
@@ -212,6 +224,17 @@ class FailureDetector:
         if request.sequence < UNSENT:
             self._committed_sequence = max(self._committed_sequence, request.sequence)
 
+    def on_accept(self, request: Request, now: float) -> None:
+        """Record that the leader has an update in its log, but has not applied it yet."""
+        request.is_accepted = True
+        self.await_reply(request, now)
+        self._quorum_probe_at = min(self._quorum_probe_at, now + self.timeout_s * _QUORUM_INTERVAL_RATIO)
+
+    def on_quorum(self, now: float) -> None:
+        """Record that the leader has answered a quorum probe."""
+        self._quorum_at = now
+        self.on_healthy(now)
+
     def on_healthy(self, now: float) -> None:
         """Record that the peer has answered a probe and keeps its role, so the outstanding requests are just slow."""
         self._poll_at = max(self._poll_at, now + self.timeout_s)
@@ -250,7 +273,7 @@ class FailureDetector:
         if not self._waiting:
             return self._probe_at
         overdue_at = max(self.oldest.touched_at + self.timeout_s, self._extended_until)
-        return min(self._probe_at, self._poll_at, overdue_at)
+        return min(self._probe_at, self._quorum_probe_at, self._poll_at, overdue_at)
 
     def next_action(self, now: float, *, is_probing: bool) -> Action | None:
         """Return what to do next, if anything. ``is_probing`` is whether a probe is outstanding."""
@@ -268,6 +291,11 @@ class FailureDetector:
         if now >= self._probe_at:
             self._probe_at = now + self._probe_interval_s
             return Action.PROBE
+        if now >= self._quorum_probe_at:
+            self._quorum_probe_at = math.inf
+            if any(request.is_accepted for request in self._waiting.values()):
+                self._quorum_probe_at = now + self.timeout_s * _QUORUM_INTERVAL_RATIO
+                return Action.PROBE_QUORUM
         if now < self._poll_at or not self._waiting:
             return None
         # A reply is slower than usual. Probe the peer first, unless there is already a reason to suspect it.
@@ -296,6 +324,8 @@ class FailureDetector:
                 return Action.RETRANSMIT
             self.await_reply(request, now)
             return None
+        if request.is_accepted and self._quorum_at + self.timeout_s > now:
+            return self._judge_accepted(request, now)
         # A healthy peer may leave these requests unanswered for a long time, so only a failed probe is evidence.
         if request.liveness in (Liveness.REPLIES_ONCE, Liveness.LONG_POLL) and not is_probing:
             self.await_reply(request, now)
@@ -310,6 +340,15 @@ class FailureDetector:
             return None
         self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
         return Action.DISCONNECT
+
+    def _judge_accepted(self, request: Request, now: float) -> Action | None:
+        """Like `_judge_overdue`, for an update that a leader with a quorum has accepted."""
+        patience = _BACKOFF_MAX if request.is_resent else _ACCEPTED_PATIENCE
+        if now >= max(request.sent_at, self._committed_at) + patience * self.timeout_s + _transfer_time_s(request):
+            return Action.RETRANSMIT
+        self.await_reply(request, now)
+        request.touched_at = self._quorum_at  # The timeout counts from the proof, so that a failover is not delayed.
+        return None
 
 
 def _transfer_time_s(request: Request) -> float:

@@ -3,12 +3,13 @@
 1. A query waits until its read index is applied.
 2. The keys take turns, and a key that has used up its `ReadBudget` waits.
 3. A query that has waited for longer than its request allows is skipped. If its caller still waits, it sends the query
-   again.
+   again, and so starts over at step 1. That is why the time in step 1 does not count for a state machine.
 4. A revoked key gets no data, even from a query that was already running.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -68,10 +69,12 @@ class WaitingReads(Generic[_Job]):
                 fields = (serial, read_index, caller, (header, body), received_at)
                 self.unapplied.append(tuple.__new__(WaitingQuery, fields))
 
-    def advance(self, applied_index: int) -> None:
-        """Move the queries whose read index is applied to `ready`."""
+    def advance(self, applied_index: int, applied_at: float = -math.inf) -> None:
+        """Move the queries whose read index is applied to `ready`. Their maximum wait restarts at ``applied_at``."""
         while self.unapplied and self.unapplied[0].read_index <= applied_index:
             query = self.unapplied.popleft()
+            if query.received_at < applied_at:
+                query = query._replace(received_at=applied_at)
             self.ready.put(query.caller.key, query)
 
     def take(self, now: float) -> WaitingQuery | _Job | None:
