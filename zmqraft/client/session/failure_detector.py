@@ -48,7 +48,7 @@ _BACKOFF_MAX: Final = 16
 #: Interval of quorum probes, as a fraction of the RPC timeout. One of them may be left out, behind another probe.
 _QUORUM_INTERVAL_RATIO: Final = 1 / 3
 #: An accepted update is sent again after this many RPC timeouts without a commit, in case its reply was lost.
-_ACCEPTED_PATIENCE: Final = 4
+_ACCEPTED_RESEND_RATIO: Final = 4
 #: Maximum allowance for the latency of a busy leader, as a multiple of the RPC timeout.
 _QUEUE_DELAY_RATIO_MAX: Final = 4
 
@@ -343,8 +343,8 @@ class FailureDetector:
 
     def _judge_accepted(self, request: Request, now: float) -> Action | None:
         """Like `_judge_overdue`, for an update that a leader with a quorum has accepted."""
-        patience = _BACKOFF_MAX if request.is_resent else _ACCEPTED_PATIENCE
-        if now >= max(request.sent_at, self._committed_at) + patience * self.timeout_s + _transfer_time_s(request):
+        ratio = _BACKOFF_MAX if request.is_resent else _ACCEPTED_RESEND_RATIO
+        if now >= max(request.sent_at, self._committed_at) + ratio * self.timeout_s + _transfer_time_s(request):
             return Action.RETRANSMIT
         self.await_reply(request, now)
         request.touched_at = self._quorum_at  # The timeout counts from the proof, so that a failover is not delayed.
