@@ -30,10 +30,11 @@ def send_after_main_thread() -> None:
 
 
 def work() -> None:
-    producer()
+    if moment == "later finalizer":
+        producer()
     if moment == "thread":
         threading.Thread(target=send_after_main_thread).start()
-    elif moment == "finalizer":
+    elif "finalizer" in moment:
         multiprocessing.util.Finalize(None, send, exitpriority=-100)
     else:
         send()

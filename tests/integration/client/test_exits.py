@@ -137,7 +137,7 @@ def test_celery_worker_waits(task: str, cluster: LocalCluster, tmp_path: Path) -
         wait_for(lambda: logged(cluster) == [*range(COUNT)], "all updates")
 
 
-@pytest.mark.parametrize("moment", ["early", "thread", "finalizer"])
+@pytest.mark.parametrize("moment", ["early", "thread", "finalizer", "later finalizer"])
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_worker_waits(method: str, moment: str, cluster: LocalCluster, tmp_path: Path) -> None:
     result = run_program("exiting_worker", method, moment, cwd=tmp_path)
@@ -179,6 +179,7 @@ def test_table_of_endings(writer: str, ending: str, tmp_path: Path) -> None:
     result = run_program("ending", writer, ending, 1e6 if status is None else 0.1, *urls, cwd=tmp_path)
     assert result.returncode == outage_status, result.stderr
     assert (producer_text if "producer" in writer else futures_text) in result.stderr
+    assert "ImportError" not in result.stderr
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
@@ -197,14 +198,22 @@ if __name__ == "__main__":
     assert (result.stdout, result.stderr.count("exits with 1 update(s)")) == ("waiting\n", 1)
 
 
-def test_error_reaches_stderr_after_logging_has_closed_its_handlers(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("send", "text"),
+    [
+        ("endings.STALL_TIMEOUT_S = 0.1; zmqraft.ZmqRaftProducer(url).send", "exits with 1 update(s)"),
+        ("client = zmqraft.ZmqRaftClient(url, timeout=1); client.submit_update", "nobody has retrieved"),
+    ],
+)
+def test_loss_is_reported_after_logging_has_closed_its_handlers(send: str, text: str, tmp_path: Path) -> None:
     code = f"""
-import logging, zmqraft.client.io.endings
+import logging, zmqraft
+from zmqraft.client.io import endings
 logging.basicConfig(filename="log", filemode="w")
-zmqraft.client.io.endings.STALL_TIMEOUT_S = 0.1
-zmqraft.ZmqRaftProducer("{free_url()}").send(b"event")
+url = "{free_url()}"
+{send}(b"event")
 """
-    assert "exits with 1 update(s)" in run_python(code, tmp_path).stderr
+    assert text in run_python(code, tmp_path).stderr + (tmp_path / "log").read_text()
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,7 @@ def test_asyncio_can_wrap_it() -> None:
     [("result", (True, False, 1, None)), ("error", (True, False, None, ERROR)), ("cancel", (True, True, None, None))],
 )
 def test_snapshot_retrieves_only_an_outcome(ending: str, expected: tuple[object, ...]) -> None:
-    with closing(Submissions("client")) as tracker:
+    with closing(Submissions("client", lambda _: None)) as tracker:
         future = tracker.track(SubmittedFuture(tracker))
         assert future._get_snapshot() == (False, False, None, None)
         assert not future.is_retrieved
