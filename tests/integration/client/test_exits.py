@@ -198,6 +198,21 @@ if __name__ == "__main__":
     assert (result.stdout, result.stderr.count("exits with 1 update(s)")) == ("waiting\n", 1)
 
 
+def test_os_exit_in_an_ending_worker_does_not_wait(tmp_path: Path) -> None:
+    code = f"""
+import multiprocessing, os, threading, zmqraft.client.io.endings
+zmqraft.client.io.endings.STALL_TIMEOUT_S = 1e9
+def work():
+    zmqraft.ZmqRaftProducer("{free_url()}").send(b"event")
+    threading.Thread(target=lambda: threading.main_thread().join() or os._exit(3)).start()
+worker = multiprocessing.get_context("fork").Process(target=work)
+worker.start()
+worker.join()
+print(worker.exitcode)
+"""
+    assert run_python(code, tmp_path).stdout == "3\n"
+
+
 @pytest.mark.parametrize(
     ("send", "text"),
     [
