@@ -19,10 +19,12 @@ from zmqraft.server.monitor.probe import Cluster
 from zmqraft.server.monitor.source import source_of
 from zmqraft.server.monitor.verdict import State, judge
 from zmqraft.utils import PeerResponse
+from zmqraft.utils.monitor import query_peer
 
 REFUSED = "The members refuse this key, so the cluster's state is unknown."
 #: Advice that would be an outage, or split the cluster, if the members are in fact working.
 RISKY = ("Restart", "data recover", "Quorum loss", "cannot accept writes", "zmqraft bootstrap")
+WAITING = {"state": "joining", "waitingFor": [], "message": "c has started without data"}
 
 
 class Hosts:
@@ -169,6 +171,42 @@ def test_refused_key_does_not_hide_a_certain_outage(hosts: Hosts) -> None:
         peers.append(PeerResponse(peer_id, f"tcp://{peer_id}:1", error="no response", problem=problem))
     verdict = judge(Cluster(peers, {peer.id: peer.url for peer in peers}))
     assert (verdict.state, verdict.headline) == (State.UNAVAILABLE, "No quorum: 1 of 5 members are up.")
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)], ids=["table", "json"])
+def test_status_fails_if_a_majority_has_lost_its_data(hosts: Hosts, options: tuple[str, ...]) -> None:
+    hosts.start("abc")
+    wait_for(lambda: hosts.run("status").returncode == 0, "a healthy cluster")
+    hosts.stop("abc")
+    for peer_id in "ab":
+        hosts.start(peer_id, data=DataSettings(hosts.config.parent / f"empty-{peer_id}"))
+    hosts.start("c")
+    status = hosts.run("status", *options)
+    assert (status.returncode, b"No quorum: a and b have started without data" in status.stderr) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"c": {"admission": WAITING}}, "Waiting for admission: c."),
+        ({"b": {"diskShortage": "1 MiB is free"}, "c": {"diskShortage": "1 MiB is free"}}, "The disk of b is nearly"),
+    ],
+    ids=["admission", "full disks"],
+)
+def test_status_fails_although_a_leader_and_all_members_respond(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, changes: dict[str, dict[str, object]], message: str
+) -> None:
+    hosts.start("abc")
+    wait_for(lambda: hosts.run("status").returncode == 0, "a healthy cluster")
+
+    def query(url: str, *arguments, **options) -> PeerResponse:
+        peer = query_peer(url, *arguments, **options)
+        return replace(peer, status={**peer.status, **changes.get(peer.id, {})})
+
+    monkeypatch.setattr("zmqraft.cli.options.query_peer", query)
+    for options in ((), ("--json",), ("--url", hosts.peers["a"].url)):
+        status = hosts.run("status", *options)
+        assert (status.returncode, message in status.stderr.decode()) == (1, True), status
 
 
 def test_one_silent_address_says_nothing_about_the_cluster() -> None:
