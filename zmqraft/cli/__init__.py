@@ -46,6 +46,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from zmqraft._logging import EXIT_WAIT, LOG_QUEUE
 
         status = run_command(arguments)
+        if arguments is None and status != 0 and not is_server:
+            _drop_unwritable_output()
         is_flushed = LOG_QUEUE.flush(EXIT_WAIT) and _flush_stderr()
         if is_server and not is_flushed:
             # A log handler is blocked, or standard error is a broken pipe. A normal exit would wait for the handler,
@@ -65,6 +67,17 @@ def _permanent_objects() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def _drop_unwritable_output() -> None:
+    """Keep a write that has failed from failing again at the exit, where Python would replace the status with 120."""
+    from zmqraft.cli.output import discard_output
+
+    try:
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except OSError:
+        discard_output()
 
 
 def _flush_stderr() -> bool:

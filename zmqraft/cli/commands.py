@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import difflib
 import importlib
-import os
 import sys
 from collections.abc import Sequence
 
 import click
 
-from zmqraft.cli.output import Output, describe_version, print_error
+from zmqraft.cli.output import Output, describe_version, discard_output, print_error
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 
 _STATUS_FAILED = 1
@@ -128,7 +127,7 @@ def run_command(arguments: Sequence[str] | None) -> int:
         # SystemExit. So if sys.stdout is unchanged, the exit has another cause, and must propagate.
         if isinstance(error, SystemExit) and sys.stdout is stdout:
             raise
-        _discard_output()
+        discard_output()
         return _STATUS_BROKEN_PIPE
     except click.UsageError as error:
         if isinstance(error, _NO_SUBCOMMAND):
@@ -147,11 +146,3 @@ def _fail(message: str, status: int, command: str = "zmqraft") -> int:
     one_line = " ".join(message.split())
     print_error(f"{command}: {one_line}")
     return status
-
-
-def _discard_output() -> None:
-    """Redirect standard output to /dev/null, so that the flush at exit does not fail again."""
-    if sys.stdout is not None:
-        null = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(null, sys.stdout.fileno())
-        os.close(null)

@@ -38,24 +38,36 @@ def test_only_piped_bytes_keep_control_characters(is_terminal: bool, monkeypatch
     assert rf"{ESCAPED}\nforged" in table.decode()
 
 
-@pytest.mark.parametrize("right_align_from", [None, 0, 2])
-def test_plain_table_equals_that_of_rich(
-    right_align_from: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_table_is_aligned(capsys: pytest.CaptureFixture[str]) -> None:
+    Output().table(["id", "state", "term"], [["界界", "[red]", "7"], ["b", "a\tb"]], right_align_from=2)
+    assert capsys.readouterr().out.splitlines() == ["id    state  term", "界界  [red]     7", r"b     a\tb"]
+
+
+def test_wide_table_continues_below(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.cli.output.is_terminal", lambda: True)
+    monkeypatch.setenv("COLUMNS", "16")
+    Output().table(["id", "state", "term", "last"], [["a", "leader", "220190", "9"]], right_align_from=2)
+    assert capsys.readouterr().out.splitlines() == [
+        "id  state",
+        "a   leader",
+        "",
+        "id    term  last",
+        "a   220190     9",
+    ]
+
+
+@pytest.mark.parametrize("width", [None, 1, 20, 80])
+def test_table_has_every_value(
+    width: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    choose = random.Random(1).choices
-    cells = ["", "-", "a  b", " a", "a ", "[red]", ":smile:", "12345678", "x" * 200, "界", "a\tb"]
-    columns = ["id", "log size", "n"]
-    tables = [[choose(cells, k=size) for size in choose(range(4), k=count % 4)] for count in range(60)]
-    tables.append([["a", "b " * 6000 + "c"]])
-
-    def print_tables() -> str:
-        for rows in tables:
-            Output().table(columns, rows, right_align_from)
-        return capsys.readouterr().out
-
-    plain = print_tables()
-    monkeypatch.setattr("zmqraft.cli.output._align_ascii", lambda *_: [])
-    assert plain == print_tables()
+    monkeypatch.setattr("zmqraft.cli.output.is_terminal", lambda: width is not None)
+    monkeypatch.setenv("COLUMNS", str(width))
+    generator = random.Random(1)
+    for count in range(1, 12):
+        columns = [f"column{position}" for position in range(count)]
+        row = [f"{position}:" + "x" * generator.choice([0, 5, 30, 11_000]) for position in range(count)]
+        Output().table(columns, [row], right_align_from=2)
+        assert {*capsys.readouterr().out.split()} == {*columns, *row}
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
