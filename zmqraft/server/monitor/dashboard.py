@@ -49,6 +49,8 @@ class Dashboard:
         # The ``leaders`` field of each peer's latest status, as (leader ID, term, Unix time, reason). It is kept while
         # a peer is down, because only that peer knows why it has stepped down.
         self._leaders: dict[str, Sequence[tuple[str | None, int, float, str]]] = {}
+        # The text for each job queue, by path. A queue stays listed while no peer reports on it.
+        self._jobs: dict[str, str] = {}
         # The findings of the latest probes, oldest first.
         self._recent_findings: deque[list[Finding]] = deque([[]] * _RECHECK_ROUNDS, maxlen=_RECHECK_ROUNDS)
 
@@ -57,6 +59,7 @@ class Dashboard:
         self._previous = self.cluster
         self.cluster = cluster
         self._leaders |= {peer.id: peer.report.leaders for peer in cluster.zmqraft_peers}
+        self._jobs = describe_queues(cluster, known_paths=self._jobs)
 
     def _leader_changes(self) -> list[_Report]:
         """Return the latest leader changes, newest first.
@@ -109,7 +112,7 @@ class Dashboard:
                 {"message": each.message, "remedy": each.remedy, "blocksWrites": each.blocks_writes}
                 for each in findings
             ],
-            "jobs": describe_queues(cluster),
+            "jobs": self._jobs,
             "sample": self._throughput() | self._commit_latency(),
         }
 
@@ -141,7 +144,15 @@ class Dashboard:
         leader = self.cluster.leader
         if rate is None or reads is None or (leader is not None and _query_count(leader.peer) is None):
             return {"rate": rate, "writes": None, "reads": None}
-        return {"rate": rate, "writes": max(rate - reads, 0), "reads": reads}
+        # A leader runs a command before it refuses it for lack of space, so only the revision shows what was written.
+        # The revision alone would not do, because it jumps in a new or recovered cluster.
+        writes = min(rate - reads, self._revision_rate())
+        return {"rate": rate, "writes": max(writes, 0), "reads": reads}
+
+    def _revision_rate(self) -> float:
+        """Return the increase of the cluster's revision per second since the previous probe."""
+        increase = _revision(self.cluster) - _revision(self._previous)
+        return increase / (self.cluster.probed_at - self._previous.probed_at)
 
     def _commit_latency(self) -> dict[str, float | None]:
         """Return the quantiles of the commit latency since the previous probe."""
@@ -171,6 +182,10 @@ def _operation_count(peer: PeerResponse) -> int | None:
 def _query_count(peer: PeerResponse) -> int | None:
     objects = peer.report.objects
     return None if objects is None else objects.query_calls
+
+
+def _revision(cluster: Cluster) -> int:
+    return max((objects.revision for objects in cluster.objects.values()), default=0)
 
 
 def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:

@@ -8,7 +8,7 @@ This module does not import `zmqraft.replicated`, because that import would slow
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import Final
 
@@ -243,8 +243,17 @@ def _job_queues(cluster: Cluster) -> dict[str, Jobs]:
     return {} if cluster.leader_objects is None else cluster.leader_objects.jobs
 
 
-def describe_queues(cluster: Cluster) -> dict[str, str]:
-    """Return a text with the numbers of jobs in each job queue, by the path of the queue."""
+def describe_queues(cluster: Cluster, known_paths: Iterable[str] = ()) -> dict[str, str]:
+    """Return a text with the numbers of jobs in each job queue, by the path of the queue.
+
+    Only the leader's numbers are current. Without them, list ``known_paths`` and the queues that other peers have.
+    """
+    if cluster.leader_objects is None:
+        paths = set(known_paths)
+        for peer in cluster.zmqraft_copies.values():
+            if peer.report.objects is not None:
+                paths.update(peer.report.objects.jobs)
+        return dict.fromkeys(sorted(paths), "the counts are unknown, because no leader has responded")
     descriptions = {}
     for path, queue in _job_queues(cluster).items():
         ages = {"ready": queue.oldest_ready_seconds, "running": queue.oldest_running_seconds}

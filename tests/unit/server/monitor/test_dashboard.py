@@ -37,6 +37,7 @@ def member(
     status = {"state": state, "commitSeconds": {"counts": counts}, "connections": {}, "leaders": leaders}
     if calls is not None:
         status["objects"] = {"commands": {"Shop.add": {"calls": calls}, "Shop.get": {"calls": calls}}}
+        status["objects"]["revision"] = index
     log = LogInfo(state == "Leader", None, 1, 1, index, index, index, 0, 0)
     return {"config": ClusterInfo(log.is_leader, None, ()), "log": log, "status": status}
 
@@ -60,10 +61,33 @@ def test_splits_the_rate_only_if_the_leader_counts_its_queries(leader_id: str, e
     board = Dashboard()
     for now in (0, 1):
         members = {"new": member("Follower", 1, 0), "old": member("Follower", 1, 0)}
-        members[leader_id] = member("Leader", 1, 50 * now)
+        members[leader_id] = member("Leader", 1 + 70 * now, 50 * now)
         members["new"]["status"]["objects"]["queryCalls"] = 30 * now if leader_id == "new" else 0
         sample = poll(board, now, **members)["sample"]
     assert (sample["rate"], (sample["writes"], sample["reads"])) == (100, expected)
+
+
+@pytest.mark.parametrize(("revision", "writes"), [(0, 0), (4, 4), (10, 10), (10**15, 10)])
+def test_counts_only_the_commands_that_have_changed_data(revision: int, writes: int) -> None:
+    """The leader runs ten commands. The revision also jumps, after a recovery."""
+    board = Dashboard()
+    for now in (0, 1):
+        leader = member("Leader", revision * now, 5 * now)
+        leader["status"]["objects"]["queryCalls"] = 0
+        sample = poll(board, now, a=leader, b=member("Follower", 0, 0))["sample"]
+    assert sample["writes"] == writes
+
+
+def test_job_counts_are_unknown_without_a_leader() -> None:
+    leader, follower = member("Leader", 1, 0), member("Follower", 1, 0)
+    for each in (leader, follower):
+        each["status"]["objects"]["jobs"] = {"emails": {"counts": {"dead": 2}}}
+    unknown = {"emails": "the counts are unknown, because no leader has responded"}
+    assert poll(Dashboard(), 0, a=None, b=follower)["jobs"] == unknown
+    board = Dashboard()
+    assert poll(board, 0, a=leader, b=follower)["jobs"] == {"emails": "2 dead"}
+    assert poll(board, 1, a=None, b=None)["jobs"] == unknown
+    assert poll(board, 2, a=member("Leader", 2, 0), b=follower)["jobs"] == {}
 
 
 def test_counts_entries_of_leader_without_objects() -> None:
