@@ -18,6 +18,7 @@ from support.network.nginx import NGINX, reverse_proxy
 from support.network.tcp_proxy import Links
 from zmqraft import Client, Peer, Replicated, command, query
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings, WebMonitorSettings
+from zmqraft.errors import RequestTimeoutError
 from zmqraft.server.monitor import app
 from zmqraft.server.monitor.probe import Cluster
 from zmqraft.server.monitor.server import serving
@@ -144,6 +145,30 @@ def test_offline_page_tells_its_age_and_links_to_the_other_dashboards(tmp_path: 
             urls = page.run("[...document.links].map((link) => link.href)")
             assert urls == [f"http://127.0.0.1:{ports[each]}/" for each in "23"]
             page.assert_legible("offline")
+
+
+def test_failed_lookup_of_a_dashboard_is_soon_repeated(
+    monitor: Monitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked_ids: list[str] = []
+
+    def fail_once(source: PeerHealth, peer_id: str, url: str) -> str:
+        asked_ids.append(peer_id)
+        if asked_ids.count(peer_id) == 1:
+            raise RequestTimeoutError("no response")
+        return monitor.www.url
+
+    monkeypatch.setattr(app, "_web_url", fail_once)
+    with open_page(monitor.www.url, tmp_path / "browser") as page:
+        page.wait_for("3 of 3 members")
+        # The clock stands still from here on, so that the regular lookup never becomes due.
+        wait_for(lambda: page.run("dashboards.size") == 2, "the first lookups")
+        page.run("{ const time = Date.now() + 3000; Date.now = () => time; }")
+        monitor.wait_for_events()
+        wait_for(lambda: not page.run("isLookingUp") and len(asked_ids) == 4, "the second lookups")
+        monitor.stop()
+        page.wait_for("Offline", "use another peer's dashboard")
+        assert len(page.texts("#links a")) == 2
 
 
 # --- figures ------------------------------------------------------------------------------------------------------

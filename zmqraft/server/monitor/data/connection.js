@@ -7,12 +7,13 @@ const STALE_S = 8;
 // A connection that has been silent for this long is replaced. That restarts the probe, so it must outlast a slow one.
 const SILENT_S = 20;
 const RETRY_S = 2;
-// The address of each member's dashboard is looked up this often.
+// The address of each member's dashboard is looked up this often. A failed lookup is repeated after RETRY_S, and then
+// ever more rarely, because the member may have no dashboard.
 const LOOKUP_S = 60;
 
 // --- The other peers' dashboards ---
 
-// {url, time} by member id. They are looked up in advance, because nobody can be asked once the page is offline.
+// {url, time, failureCount} by member id. They are looked up in advance, because an offline page can ask nobody.
 const dashboards = new Map();
 let isLookingUp = false;
 
@@ -28,9 +29,13 @@ const fetchDashboardUrl = async (member) => {
   return ["http:", "https:"].includes(url.protocol) ? url.href : null;
 };
 
+const lookupInterval = ({ failureCount }) => (
+  failureCount ? Math.min(RETRY_S * 2 ** (failureCount - 1), LOOKUP_S) : LOOKUP_S
+);
+
 // One at a time, because a peer without a monitor does not respond, and a browser opens only six connections.
 const lookUpDashboards = async ({ members, ownId }) => {
-  if (isLookingUp) return;
+  if (isLookingUp || !members.length) return;
   isLookingUp = true;
   const others = members.filter(({ id, isReplica }) => id !== ownId && !isReplica);
   for (const id of dashboards.keys()) {
@@ -38,9 +43,12 @@ const lookUpDashboards = async ({ members, ownId }) => {
   }
   for (const member of others.filter(({ status }) => status)) {
     const known = dashboards.get(member.id);
-    if (known && now() - known.time < LOOKUP_S) continue;
-    const url = await fetchDashboardUrl(member).catch(() => known?.url);
-    dashboards.set(member.id, { url, time: now() });
+    if (known && now() - known.time < lookupInterval(known)) continue;
+    const result = await fetchDashboardUrl(member).then(
+      (url) => ({ url, failureCount: 0 }),
+      () => ({ url: known?.url, failureCount: (known?.failureCount ?? 0) + 1 }),
+    );
+    dashboards.set(member.id, { ...result, time: now() });
   }
   isLookingUp = false;
 };
