@@ -201,6 +201,12 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("many elections", [], "a", {"leaders": elections(1, 2, 3, 4)}),
     # A follower has regained contact with the same leader.
     (None, [], "a", {"leaders": elections(1, 1, 1, 2)}),
+    # The first leader after a start does not count, unless the history has dropped it.
+    (None, [], "a", {"leaders": elections(1, 1, 2, 3, 4), "leaderChanges": 5}),
+    ("many elections", [], "a", {"leaders": elections(1, 2, 3, 4, 5), "leaderChanges": 5}),
+    ("many elections", [], "a", {"leaders": elections(2, 3, 4, 5), "leaderChanges": 5}),
+    # The previous release does not mark these handovers as planned.
+    (None, [], "a", {"leaders": elections(1, 2, 3, 4, 5, reason="the disk of b is nearly full")}),
 ]
 
 
