@@ -48,6 +48,17 @@ def test_leader_low_on_space_transfers_leadership() -> None:
     cluster.run_until(lambda: leader.log.last_index == last)
 
 
+def test_handover_for_a_full_disk_is_no_failover() -> None:
+    cluster, peers = settled()
+    set_free_space(peers[:1], available=False)
+    cluster.run_until(lambda: peers[0].role == "follower")
+    cluster.commit(b"after")
+    for peer in peers:
+        status = peer.running.status(cluster.now)
+        *_, reason = status["leaders"][-1]
+        assert (status["failovers"], reason) == (0, f"planned: the disk of {peers[0].id} is nearly full")
+
+
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_full_cluster_rejects_updates_until_space_is_freed(size: int, caplog: pytest.LogCaptureFixture) -> None:
     cluster, _ = settled(size)
