@@ -17,14 +17,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Member {{ $labels.follower }} is not responding to the leader. The cluster may not tolerate another failure.
-          remedy: Check its logs and restart it. If its disk is lost, start it with an empty data directory.
+          remedy: Check its logs and its free disk space, and restart it if it has stopped. Only if its data is lost, resync it.
 
       - alert: ZmqraftPeerUnresponsive
         expr: zmqraft_up == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The process at {{ $labels.instance }} is running, but its peer is stopped, stalled, or still starting.
+          summary: The process at {{ $labels.instance }} is running, but its peer is stopped, stalled, starting, or out of disk space.
           remedy: Check its logs and its disk, and restart it if it is stalled.
 
       - alert: ZmqraftFrequentElections

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
-from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, free_ports, free_url, printed, run_command, write_config
 from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.config.loading import load_settings
@@ -354,11 +354,23 @@ def test_new_cluster_does_not_outvote_peer_with_data(healthy: Cluster) -> None:
     assert probe_cluster(responses, {}, lambda url: responses.get(url, PeerResponse(url, url))).id == healthy.id
 
 
+def test_closed_port_does_not_prove_that_a_peer_has_stopped(healthy: Cluster) -> None:
+    """A peer also closes its port while it waits for disk space."""
+    *others, last = healthy.peers
+    silent = replace(monitor.query_peer(free_url(), WAIT_TIMEOUT_S, fail_fast=True), id=last.id)
+    closed, at_risk = run_checks(replace(healthy, peers=[*others, silent]))
+    assert (closed.kind, at_risk.kind) == ("not running", "quorum at risk")
+    assert "not running" not in closed.message
+    assert "disk space" in closed.remedy
+    assert not re.search("Restart|empty", at_risk.remedy)
+
+
 def test_remedy_for_a_stopped_peer_with_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor.DiskSpace, "shortage", lambda self: "0 KiB are free")
     address = SimpleNamespace(config=(write_config(tmp_path, [["a", "127.0.0.1:1"]]), "raft"))
     finding = doctor._refine(Finding("not running", ("a",), "", ""), address)
     assert finding.kind == "disk full"
+    assert "not running" not in finding.message
     assert re.search(r"Enlarge the disk.* resync .* ONLY while the other members have a leader", finding.remedy)
 
 

@@ -150,7 +150,9 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         page.assert_legible("complete")
 
         peers["3"].close()
-        page.wait_for("Down for", "2 of 3 members are up", "3 is not running", "cannot tolerate another failure")
+        page.wait_for(
+            "Down for", "2 of 3 members are up", "3 accepts no connections", "cannot tolerate another failure"
+        )
         assert "Leader: 3" not in page.text()
         # The rows of all cards line up, and nothing overflows, even with a peer down.
         page.resize(1280)

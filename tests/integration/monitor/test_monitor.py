@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import re
 import shutil
@@ -35,6 +36,7 @@ from zmqraft.server.monitor import app
 from zmqraft.server.monitor import source as source_module
 from zmqraft.server.monitor.server import serving
 from zmqraft.server.monitor.source import Monitored, PeerHealth, source_of
+from zmqraft.storage import OsFileSystem
 from zmqraft.testing import LocalCluster
 
 ROOT = Path(__file__).parents[3]
@@ -244,6 +246,17 @@ def test_liveness_fails_when_stalled_or_stopped(monkeypatch: pytest.MonkeyPatch)
         wait_for(lambda: get(f"{url}/livez")[0] == 200, "liveness")
         peer.close()
         assert get(f"{url}/livez") == (503, "the peer has stopped\n")
+
+
+def test_embedded_peer_that_a_full_disk_has_stopped_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with SteadyCluster(cluster_settings(tmp_path, 1)) as cluster:
+        source = source_of(peer := cluster.leader())
+        monkeypatch.setattr(OsFileSystem, "free_space", fail)
+        wait_for(lambda: peer.state == "failed", "the failure")
+        assert source.readiness_error() == "the peer has stopped because its disk is full; see its log"
 
 
 def test_asyncio_peer_is_live_before_its_start(tmp_path: Path) -> None:

@@ -126,12 +126,12 @@ def quorum(cluster: Cluster) -> Iterator[Finding]:
         message, remedy = _explain_quorum_loss(cluster, missing, is_split=is_split)
         yield Finding("no quorum", tuple(missing), message, remedy, blocks_writes=True)
     elif missing and up == cluster.quorum:
-        restart = f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory."
+        remedy = f'Bring {names(missing)} back soon. Only if data is lost, see "Resyncing a peer" in docs/recovery.md.'
         yield Finding(
             "quorum at risk",
             tuple(missing),
             f"The cluster cannot tolerate another failure: {up} of {count} members are available.",
-            _RESOLVE_SPLIT if is_split else restart,
+            _RESOLVE_SPLIT if is_split else remedy,
         )
     elif count == 2:
         yield Finding(

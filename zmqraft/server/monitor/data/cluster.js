@@ -30,6 +30,19 @@ const describeLeader = ({ currentTerm, leaderSeconds, revision }) => {
   return facts.join(" · ");
 };
 
+// `leader` is the leader's status, if there is a leader.
+const headlineOf = (event, leader) => {
+  const { verdict, members, fullDiskRemedy } = event;
+  if (fullDiskRemedy) {
+    const summary = members.length ? verdict.headline : "Meanwhile, use another peer's dashboard.";
+    const links = members.length ? [] : dashboardLinks();
+    return { title: "This peer's disk is full", remedy: fullDiskRemedy, summary, links, health: "Disk full", tone: "bad" };
+  }
+  const [health, tone] = healthOf(event);
+  const [title, remedy] = members.length ? [verdict.headline, verdict.remedy] : STARTING;
+  return { title, remedy, summary: leader ? describeLeader(leader) : "", health, tone };
+};
+
 // --- Peers ---
 
 const ROLES = { Leader: ["Leader", "good"], Candidate: ["Candidate", "warn"], Client: ["Not a member", "warn"] };
@@ -132,12 +145,11 @@ const showLeaderChanges = ({ leaders, elections }) => {
 const show = (event, elapsed) => {
   const { verdict, members, jobs } = event;
   const leader = members.find((member) => member.id === event.leaderId)?.status;
-  const [health, tone] = healthOf(event);
-  const [title, remedy] = members.length ? [verdict.headline, verdict.remedy] : STARTING;
-  announce({ title, remedy, summary: leader ? describeLeader(leader) : "", health, tone });
+  const headline = headlineOf(event, leader);
+  announce(headline);
   trackDowntimes(members, verdict.isPartialView ? null : elapsed);
   showPeers(event, leader);
-  showFindings(event, tone === "good");
+  showFindings(event, headline.tone === "good");
   fill("jobs", ...Object.entries(jobs).map(([path, backlog]) => item("", path, backlog)));
   byId("jobs").parentNode.hidden = !Object.keys(jobs).length;
   showLeaderChanges(event);
