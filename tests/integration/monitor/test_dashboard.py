@@ -6,6 +6,7 @@ ZMQRAFT_SCREENSHOTS names a directory for screenshots of each state.
 from __future__ import annotations
 
 import contextlib
+import os
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -14,8 +15,10 @@ from pathlib import Path
 import pytest
 
 from support.clusters.local_cluster import SECRET, SteadyCluster, cluster_settings, wait_for
+from support.clusters.process_cluster import ProcessCluster
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url, run_command
 from support.docs.browser import CHROMIUM, PHONE, Page, open_page
+from support.storage.loop_file_system import mounted
 from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.api import StateMachineBase
 from zmqraft.client import ZmqRaftClient
@@ -271,3 +274,26 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
 
         peer.close()
         page.wait_for("Offline")
+
+
+@pytest.mark.loop_file_system
+def test_peer_that_waits_for_space_names_the_disk(tmp_path: Path) -> None:
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    with mounted(tmp_path / "data/1", size_mib=64) as disk, ProcessCluster(tmp_path, 1) as cluster:
+        ballast = disk / "ballast"
+        with ballast.open("wb", buffering=0) as file:
+            for size in (1 << 20, 1 << 10):
+                with contextlib.suppress(OSError):
+                    while file.write(bytes(size)):
+                        pass
+                os.fsync(file.fileno())
+        cluster.launch("1", "--www", url).wait_logged("a disk is full")
+        with open_page(url, tmp_path / "browser") as page:
+            page.wait_for("This peer's disk is full", "resumes by itself")
+            assert page.texts("#health") == ["Disk full"]
+            assert [each for each in ("starting", str(tmp_path)) if each in page.text()] == []
+            page.assert_legible("disk-full")
+            assert served_text(f"{url}/readyz") == "the peer's disk is full; it resumes once there is space\n"
+            assert served_text(f"{url}/livez") == "ok\n"
+            ballast.unlink()
+            page.wait_for("1 of 1 members are up")
