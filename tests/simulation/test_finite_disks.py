@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import io
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import pytest
 
 from simulator.disk import SimulatedDisk
-from simulator.disk_services import Objects, PlainLog, Service, Setup, StateInMemory, StateOnDisk
+from simulator.disk_services import MIB, WRITE_RATE, Objects, PlainLog, Service, Setup, StateInMemory, StateOnDisk
 from simulator.disk_stories import Plan, Story
 from simulator.environment import Violation
+from simulator.peer import SimulatedPeer
 from simulator.run import Workload, run_plan, run_seed
 from simulator.thresholds import shrink_limits, shrunk
+from zmqraft.api import StateMachineBase
 from zmqraft.server.engine import disk_space
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.admission import Admission
@@ -80,6 +84,70 @@ def test_disk_replacements_with_slow_snapshots_do_not_add_up(monkeypatch: pytest
     setup = Setup(kept_mib=1024, state_mib=1, snapshot_s=34)
     result = run_plan(1, Plan(StateOnDisk, "new disks", setup, before=2.0, missed=0))
     assert result.violation is None, result.message
+
+
+def as_bytes(read: Callable[[], bytes]) -> bytes:
+    return read()
+
+
+def as_file(read: Callable[[], bytes]) -> io.BytesIO:
+    return io.BytesIO(read())
+
+
+def as_live_generator(read: Callable[[], bytes]) -> Iterator[bytes]:
+    yield b""
+    yield read()
+
+
+def as_copying_generator(read: Callable[[], bytes]) -> Iterator[bytes | None]:
+    state = read()
+    yield None
+    yield state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [StateInMemory, StateOnDisk])
+@pytest.mark.parametrize("form", [as_bytes, as_file, as_live_generator, as_copying_generator])
+def test_replaced_peers_keep_the_documented_log_size(kind: type[Service], form: Callable[..., object]) -> None:
+    """Each new peer copies a log that has no snapshot yet, and replays it before its admission."""
+
+    class Replaced(kind):
+        def _new_machine(self, peer: SimulatedPeer) -> StateMachineBase:
+            machine = super()._new_machine(peer)
+            read = machine.snapshot
+            machine.snapshot = lambda: form(read)
+            return machine
+
+    def write_until(size: float) -> None:
+        def is_written() -> bool:
+            for log in (peer.log for peer in service.alive):
+                assert log.size_between(log.first_index, log.last_index) <= 2.5 * kept_size + 2 * WRITE_RATE
+            return service.written_size >= size
+
+        service.is_writing = True
+        service.run_until(is_written, 400.0)
+        service.is_writing = False
+
+    setup = Setup(kept_mib=768, state_mib=300, apply_speed=20, link_speed=2)
+    kept_size = setup.kept_mib * MIB
+    thresholds = kind.thresholds()
+    with shrunk(thresholds):
+        service = Replaced(1, setup, 300)
+        shrink_limits(service.limits, thresholds)
+        service.start()
+        write_until(1.9 * kept_size)
+        for peer in service.peers.values():
+            service.run(5.0)
+            service.wipe(peer.id)
+            service.start(peer.id)
+            service.run_until(lambda: all(each.running.has_joined for each in service.alive), 400.0)
+        write_until(3.2 * kept_size)
+        # A restart checks that the snapshot has no later updates.
+        for peer in service.peers.values():
+            assert peer.log.snapshot.index > 0
+            service.kill(peer.id)
+            service.start(peer.id)
+        write_until(3.4 * kept_size)
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import array
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -133,20 +134,44 @@ def test_replica_rewrites_its_waiting_snapshot_while_the_cluster_is_down(tmp_pat
         replica.close()
 
 
-def test_replica_skips_a_snapshot_whose_members_it_does_not_know(tmp_path: Path) -> None:
+class AsyncStreaming(AsyncStateMachineBase):
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def apply(self, entry: LogEntry) -> None:
+        self.count += 1
+
+    async def snapshot(self) -> AsyncIterator[bytes]:
+        yield b""
+        yield b"%d" % self.count
+
+    async def restore(self, snapshot: SnapshotBase) -> None:
+        self.count = int(b"".join(snapshot.chunks()))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_replica_keeps_a_replayed_state_until_it_knows_the_members(tmp_path: Path, is_async: bool) -> None:
     member, settings = member_and_replica(tmp_path, CompactSettings())
     with streaming_peer(member) as leader, streaming_peer(settings) as replica:
         write(leader, replica, 100)
-    replica = streaming_peer(
-        compacting(settings, CompactSettings(after_bytes=10_000, keep_bytes=10_000)), machine := Streaming()
-    )
-    try:
-        replica.start()
+    settings = compacting(settings, CompactSettings(after_bytes=10_000, keep_bytes=10_000))
+    machine = AsyncStreaming() if is_async else Streaming()
+
+    def replay(replica: ZmqRaft) -> None:
         wait_for(lambda: machine.count == 100, "the replay")
-        assert (replica.engine.log.snapshot.index, replica._host.compactor.policy.waiting) == (0, None)
-        with streaming_peer(member) as leader:
-            assert waiting_members(replica)
-            write(leader, replica, 20)
-            wait_for(lambda: replica.engine.log.snapshot.index, "the compaction")
-    finally:
-        replica.close()
+        log = replica.engine.log
+        assert (log.snapshot.index, replica._host.compactor.policy.waiting) == (0, None)
+        with streaming_peer(member):
+            wait_for(lambda: log.snapshot.index, "the compaction without further writes")
+            assert int(b"".join(log.snapshot.chunks())) == log.snapshot.index - 1 < 100
+
+    def run(loop: asyncio.AbstractEventLoop) -> None:
+        hosted = LoopMachine(machine, loop) if is_async else machine
+        with contextlib.closing(build_peer(settings, state_machine=lambda _: hosted)) as replica:
+            replica.start()
+            replay(replica)
+
+    async def scenario() -> None:
+        await asyncio.to_thread(run, asyncio.get_running_loop())
+
+    asyncio.run(scenario())
