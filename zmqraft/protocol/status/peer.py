@@ -300,7 +300,7 @@ class PeerStatus(Record):
     )
     results_compared: int = field(
         "resultsCompared",
-        "Number of followers' `apply()` results that this peer has compared with its own, as leader.",
+        "Number of other peers' `apply()` results that this peer has compared with its own, as leader or read replica.",
         Metric(COUNTER, "results_compared"),
     )
     result_mismatches: int = field(
@@ -311,7 +311,7 @@ class PeerStatus(Record):
     results_matched: dict[str, tuple[int, int]] = field(
         "resultsMatched",
         "For each follower, the latest contiguous range of entries whose results matched the leader's. A follower "
-        "that is not listed was not compared.",
+        "that is not listed was not compared. A read replica lists the leaders that it has matched.",
     )
     diverged: dict[str, tuple[int, int]] = field(
         "diverged",
