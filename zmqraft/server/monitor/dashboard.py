@@ -191,7 +191,7 @@ def _revision(cluster: Cluster) -> int:
 def _member(cluster: Cluster, peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
     member["lag"] = cluster.lag_of(peer)
-    if others := cluster.diverged.get(peer.id):
+    if others := cluster.diverged.get(peer.id) or peer.report.diverged:
         member["divergedFrom"] = names(others)
     if peer.report.admission is not None:
         member["isJoining"] = True
