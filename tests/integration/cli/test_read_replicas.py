@@ -14,7 +14,7 @@ from support.clusters.local_cluster import SteadyCluster, wait_for
 from support.clusters.variants import Words
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
 from support.process import running_peer
-from zmqraft import KeyValue, Peer
+from zmqraft import KeyValue, LogEntry, Peer, StateMachineBase
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import CorruptionError
 from zmqraft.monitor import PeerCollector
@@ -110,6 +110,56 @@ def test_healthy_replica_is_shown(cluster: SteadyCluster, config: Path) -> None:
     assert (values["zmqraft_read_replica_following"], values["zmqraft_read_replica_lag_entries"]) == (1, 0)
     assert "zmqraft_read_replica_contact_age_seconds" in values
     wait_for(lambda: source_of(cluster.peers["d"]).readiness_error() is None, "readiness")
+
+
+class Balance(StateMachineBase):
+    """Adds ``amount`` for each entry but "checksum"."""
+
+    def __init__(self, amount: int) -> None:
+        self._amount = amount
+        self._balance = 0
+
+    def apply(self, entry: LogEntry) -> bytes:
+        if entry.data != b"checksum":
+            self._balance += self._amount
+        return self.query(b"")
+
+    def query(self, data: bytes) -> bytes:
+        return b"%d" % self._balance
+
+
+def test_diverged_replica_has_its_own_alarm_until_it_is_resynced(config: Path) -> None:
+    authorize(config)
+    check = ("alarm", "check", "-c", config, *TIMEOUT, "checksum")
+    settings = load_settings(config, id="d")
+    with SteadyCluster() as cluster:
+        a = cluster.add(load_settings(config, id="a"), Balance(1))
+        d = cluster.add(settings, Balance(2))
+        a.apply(WORD, timeout=WAIT_TIMEOUT_S)
+        wait_for(lambda: d.status()["diverged"], "the alarm")
+        assert (count(d), d.query(WORD, stale=True, timeout=WAIT_TIMEOUT_S)) == (b"1", b"2")
+        (finding,) = (each for each in records("doctor", "-c", config) if "diverged" in each["problem"])
+        assert (finding["problem"], finding["peers"]) == ("diverged read replica", ["d"])
+        assert "resync only this read replica" in finding["remedy"]
+        board = Dashboard()
+        board.update(source_of(a).probe(WAIT_TIMEOUT_S))
+        assert {each["id"]: each.get("divergedFrom") for each in board.to_json()["members"]} == {"a": None, "d": "a"}
+
+        cleared = run_command("alarm", "clear", "-c", config, *TIMEOUT)
+        assert (cleared.returncode, b"all members, and on d" in cleared.stderr) == (0, True), cleared.stderr
+        assert d.status()["diverged"] == {}
+        wait_for(lambda: b"The read replica d has diverged" in run_command(*check).stdout, "the failed check")
+        assert run_command(*check).returncode == 1
+        assert (a.status()["diverged"], a.status()["resultMismatches"]) == ({}, 0)
+
+        d.close()
+        cleared = run_command("alarm", "clear", "-c", config, *TIMEOUT)
+        assert (cleared.returncode, b"no response from d" in cleared.stderr) == (0, True), cleared.stderr
+        shutil.rmtree(settings.data.directory)
+        d = cluster.add(settings, Balance(1))
+        wait_for(lambda: d.status()["resultsMatched"], "the comparison")
+        wait_for(lambda: run_command(*check).stderr == b"", "a check that includes the replica")
+        assert (run_command(*check).returncode, d.status()["diverged"]) == (0, {})
 
 
 @pytest.mark.quick
