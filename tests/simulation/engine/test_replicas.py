@@ -324,6 +324,9 @@ class TestFollowing:
         await_data(cluster, replica, b"second", 0.6)
         assert replica.running.has_joined
         assert not requests(cluster, replica, constants.FOLLOW)
+        cluster.run(1.5)
+        assert replica.running.leader_digests.next_index(replica.now()) is None
+        assert not requests(cluster, replica, constants.REQUEST_DIGEST)
 
     @pytest.mark.parametrize("seed", range(1, 4))
     def test_replica_has_the_cluster_id_with_its_first_entry(self, seed: int) -> None:
