@@ -65,6 +65,8 @@ def field_value(protocol: FramesProtocol, field: str) -> object:
         return [entry.to_bytes() for entry in plain_entries()[2:4]]
     if field == "entries_or_chunk":
         return [b"entry"]
+    if field == "points":
+        return {"x": [3, 700]}
     if field == "removed":
         return ["x", "y"]
     if field in ("peers", "expected", "configuration") or (field == "status" and protocol is Protocols.PEER_STATUS):

@@ -14,13 +14,39 @@
  *   MARGIN                         1 for the real rule, and 0 for a mutant that needs no new entry
  *   RETURNS                        how often the first victim swaps its disk for the one that it had before
  *   WITNESSES                      1 for the real rule, and 0 for a mutant that is admitted before the others know
+ *
+ * Five members need narrower bounds:
+ *
+ *   EARLY                          1 if the first disk is lost before any other step, and returns only after a readmission
+ *   LAST_RIVALS                    the peers that may campaign in the last term, in place of RIVALS
+ *
+ * Each of these is 1 for the real rule, and 0 for a mutant. They matter only with more than three members.
+ *
+ *   CHECKS_VOTES                   a candidate learns the points of its voters, and checks each vote against them
+ *   LEADER_FIRST                   the leader stores a point before any other witness counts
+ *   SAME_TERM                      a witness does not count if it is in a later term than the point
  */
 
 #ifndef RETURNS
 #define RETURNS 0
 #endif
+#ifndef EARLY
+#define EARLY 0
+#endif
+#ifndef LAST_RIVALS
+#define LAST_RIVALS RIVALS
+#endif
 #ifndef WITNESSES
 #define WITNESSES 1
+#endif
+#ifndef CHECKS_VOTES
+#define CHECKS_VOTES 1
+#endif
+#ifndef LEADER_FIRST
+#define LEADER_FIRST 1
+#endif
+#ifndef SAME_TERM
+#define SAME_TERM 1
 #endif
 
 #define BIT(peer)           (1 << (peer))
@@ -47,6 +73,7 @@ typedef Peer {
   byte phases[ENTRIES + 1];
   byte role;
   byte votes;                /* For a candidate: who has voted for it. */
+  byte owner_recency;        /* For a candidate: the log with which the `shelf_owner` has voted for it, plus 1. */
   byte acks[ENTRIES + 1];    /* For a leader: who has acknowledged each uncommitted entry of its term. */
   byte commit_index;         /* For a leader. */
   byte report_term;          /* Before admission: a leader's first report. */
@@ -77,6 +104,7 @@ hidden byte k, position;
 #define LAST_TERM(peer)  peer.terms[peer.last_index]
 #define PHASE(peer)      peer.phases[peer.last_index]
 #define RECENCY(peer)    (LAST_TERM(peer) * (ENTRIES + 1) + peer.last_index)
+#define RAISE(point, to) point = (point < to -> to : point)
 
 /* --- Raft --------------------------------------------------------------------------------------------------------- */
 
@@ -85,6 +113,7 @@ inline follow(new_term) {
   me.term = new_term;
   me.role = FOLLOWER;
   me.votes = 0;
+  me.owner_recency = 0;
   me.commit_index = 0;
   for (k : 1 .. ENTRIES) { me.acks[k] = 0 }
   skip
@@ -115,10 +144,21 @@ inline campaign() {
   me.votes = BIT(ME)
 }
 
-inline vote() {
+/* A reply that is lost, or arrives after the election, tells the candidate no points. Otherwise, it is like a late one. */
+#define HAS_NEWS(peer)  (peer < PEERS && me.points[peer] > other.points[peer])
+#define VOTE_HAS_NEWS   (HAS_NEWS(0) || HAS_NEWS(1) || HAS_NEWS(2) || HAS_NEWS(3) || HAS_NEWS(4))
+
+inline vote_unheard() {
   follow(other.term);
-  me.has_voted = true;
-  other.votes = other.votes | BIT(ME)
+  me.has_voted = true
+}
+
+inline vote() {
+  vote_unheard();
+  other.votes = other.votes | BIT(ME);
+  other.owner_recency = (CHECKS_VOTES && ME == shelf_owner -> RECENCY(me) + 1 : other.owner_recency);
+  for (k : 0 .. PEERS - 1) { RAISE(other.points[k], CHECKS_VOTES * me.points[k]) }
+  skip
 }
 
 inline win() {
@@ -128,7 +168,8 @@ inline win() {
   }
   terms_with_leader = terms_with_leader | BIT(me.term);
   me.role = LEADER;
-  me.votes = 0
+  me.votes = 0;
+  me.owner_recency = 0
 }
 
 /* Accept the first entry that differs from the leader's, and acknowledge all up to there. */
@@ -223,9 +264,17 @@ inline poll() {
 #define POINT            (me.report_term * (ENTRIES + 1) + me.report_index + MARGIN)
 #define HAS_NEW_ENTRY    (committed_term[me.report_index + MARGIN] == me.report_term)
 #define MAY_ANNOUNCE     (RETURNS > 0 && me.report_term > 0 && me.report_index < ENTRIES && HAS_NEW_ENTRY)
-#define HAS_WITNESSES    (RETURNS == 0 || !WITNESSES || QUORUM(me.witnesses, PHASE(other)))
+#define HAS_WITNESSES    (RETURNS == 0 || !WITNESSES || (QUORUM(me.witnesses, PHASE(other)) && HAS_LEADER))
+#define HAS_LEADER       (!LEADER_FIRST || HAS(me.witnesses, OTHER))
 #define IS_OUTDATED      (RECENCY(me) < other.points[ME])
-#define RAISE(point, to) point = (point < to -> to : point)
+#define IS_POINT_LEADER  (other.role == LEADER && other.term == me.report_term)
+#define IS_IN_TURN       (!LEADER_FIRST || PEERS <= 3 || me.witnesses || IS_POINT_LEADER)
+#define MAY_WITNESS      (other.is_admitted && IS_IN_TURN && (!SAME_TERM || other.term <= me.report_term))
+
+/* A candidate counts no vote of older data, and stops if it learns that its own data is older. */
+#define HAS_OLDER_VOTE   (me.owner_recency > 0 && me.owner_recency <= me.points[shelf_owner])
+#define CHECKED_VOTES    (HAS_OLDER_VOTE -> me.votes & ~BIT(shelf_owner) : me.votes)
+#define MAY_WIN          (QUORUM(CHECKED_VOTES, PHASE(me)) && (!CHECKS_VOTES || RECENCY(me) >= me.points[ME]))
 
 inline announce() {
   RAISE(other.points[ME], POINT);
@@ -246,6 +295,9 @@ inline admit() {
 
 bool has_started;
 
+#define IS_RUNNING    (!EARLY || wipes > 0)
+#define MAY_CAMPAIGN  (IS_RUNNING && me.term < TERMS && HAS((me.term + 1 == TERMS -> LAST_RIVALS : RIVALS), ME))
+
 active [PEERS * PEERS] proctype step() {
 end:
   do
@@ -261,19 +313,20 @@ end:
      }
 
   /* On its own. */
-  :: d_step { ME == OTHER && me.is_admitted && HAS(RIVALS, ME) && me.term < TERMS -> campaign() }
-  :: d_step { ME == OTHER && me.role == CANDIDATE && QUORUM(me.votes, PHASE(me)) -> win() }
-  :: d_step { ME == OTHER && MAY_PROPOSE -> propose(PHASE(me)) }
+  :: d_step { ME == OTHER && me.is_admitted && MAY_CAMPAIGN -> campaign() }
+  :: d_step { ME == OTHER && me.role == CANDIDATE && MAY_WIN -> win() }
+  :: d_step { ME == OTHER && MAY_PROPOSE && IS_RUNNING -> propose(PHASE(me)) }
   :: d_step { ME == OTHER && MAY_PROPOSE && MAY_CHANGE -> propose(PHASE(me) + 1) }
   :: d_step { ME == OTHER && me.role == LEADER -> commit() }
   :: d_step { ME == OTHER && has_started && HAS(VICTIMS, ME) && wipes < WIPES -> wipe() }
-  :: d_step { ME == OTHER && ME == shelf_owner && returns < RETURNS -> swap_disks() }
+  :: d_step { ME == OTHER && ME == shelf_owner && returns < RETURNS && (!EARLY || me.is_admitted) -> swap_disks() }
 
   /* With another peer. */
   :: d_step { ME != OTHER && me.is_admitted && other.role == CANDIDATE && MAY_VOTE && !IS_OUTDATED -> vote() }
+  :: d_step { ME != OTHER && me.is_admitted && other.role == CANDIDATE && MAY_VOTE && VOTE_HAS_NEWS -> vote_unheard() }
   :: d_step { ME != OTHER && me.is_admitted && other.role == LEADER && MAY_APPEND && !IS_OUTDATED -> append() }
   :: d_step { !me.is_admitted && other.role == LEADER && other.term != me.report_term -> poll() }
-  :: d_step { !me.is_admitted && other.is_admitted && MAY_ANNOUNCE -> announce() }
+  :: d_step { !me.is_admitted && MAY_ANNOUNCE && MAY_WITNESS -> announce() }
   :: d_step { !me.is_admitted && other.role == LEADER && MAY_BE_ADMITTED && HAS_WITNESSES -> admit() }
   od
 }

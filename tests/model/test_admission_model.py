@@ -12,6 +12,7 @@ from support.process import run_checked
 pytestmark = pytest.mark.spin
 
 MODEL = Path(__file__).with_name("admission.pml")
+_FIVE = "PEERS=5 ENTRIES=2 OLD=31 NEW=31 RETURNS=1"
 #: The model's header explains these bounds. Peer 0 is the first leader, and the lowest bit of each set.
 BOUNDS = {
     "three members": "PEERS=3 TERMS=3 ENTRIES=3 WIPES=2 OLD=7 NEW=7 VICTIMS=7 RIVALS=7",
@@ -19,6 +20,9 @@ BOUNDS = {
     "a new peer is added": "PEERS=3 TERMS=2 ENTRIES=4 WIPES=1 OLD=3 NEW=7 VICTIMS=7 RIVALS=7",
     "two of five disks are lost": "PEERS=5 TERMS=2 ENTRIES=2 WIPES=2 OLD=31 NEW=31 VICTIMS=6 RIVALS=3",
     "an older disk returns": "PEERS=3 TERMS=3 ENTRIES=3 WIPES=1 OLD=7 NEW=7 VICTIMS=7 RIVALS=7 RETURNS=2",
+    "an older disk among five": f"{_FIVE} TERMS=2 WIPES=1 VICTIMS=2 RIVALS=8",
+    "two elections among five": f"{_FIVE} TERMS=3 WIPES=1 VICTIMS=2 RIVALS=8 LAST_RIVALS=16 EARLY=1",
+    "a witness among five is readmitted": f"{_FIVE} TERMS=2 WIPES=2 VICTIMS=6 RIVALS=8 EARLY=1",
 }
 
 
@@ -46,3 +50,15 @@ def test_admission_without_a_new_entry_is_unsafe(tmp_path: Path, name: str) -> N
 
 def test_admission_without_witnesses_is_unsafe(tmp_path: Path) -> None:
     assert "assertion violated" in search(tmp_path, f"{BOUNDS['an older disk returns']} MARGIN=1 WITNESSES=0")
+
+
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [
+        ("an older disk among five", "CHECKS_VOTES"),
+        ("an older disk among five", "LEADER_FIRST"),
+        ("two elections among five", "SAME_TERM"),
+    ],
+)
+def test_five_members_need_each_rule(tmp_path: Path, name: str, rule: str) -> None:
+    assert "assertion violated" in search(tmp_path, f"{BOUNDS[name]} MARGIN=1 {rule}=0")

@@ -135,14 +135,19 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
     assert hashes(12, tmp_path, *options, "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
 
 
+_DISK_EVENTS = (
+    "disk wipe during a membership change",
+    "snapshot repair",
+    "power cut after a kill",
+    "refused older disk",
+)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "kinds"),
     [
-        (
-            Workload(),
-            [*KINDS, "disk wipe during a membership change", "snapshot repair", "power cut after a kill", *CALL_EVENTS],
-        ),
+        (Workload(), [*KINDS, *_DISK_EVENTS, *CALL_EVENTS]),
         (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS]),
         (Workload(replica_share=1.0), [*REPLICA_KINDS, *command.REPLICA_EVENTS]),
         (replace(OBJECTS, replica_share=1.0), command.REPLICA_EVENTS),

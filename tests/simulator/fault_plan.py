@@ -88,6 +88,8 @@ REPLICA_KINDS: dict[str, _Limits] = {
     "late spare": (0.3, 0.0, 0, 1, 1),
     "promotion or removal": (0.4, 0.0, 0, 1, 3),
 }
+#: The probability that a run has the fault "older disk", if it has three members, and if it has five.
+_OLDER_DISK_SHARES = {3: 0.05, 5: 0.4}
 
 
 def draw_faults(seed: int, seconds: float, *, with_applications: bool = False) -> list[Fault]:
@@ -108,6 +110,16 @@ def with_replica_faults(faults: list[Fault], seed: int, seconds: float) -> list[
     kinds = [kind for kind, limits in REPLICA_KINDS.items() if random.random() < limits[0]]
     added = [fault for kind in kinds for fault in _plan_kind(kind, REPLICA_KINDS[kind], random, seconds)]
     return sorted(faults + added, key=lambda fault: fault.at)
+
+
+def with_older_disk(faults: list[Fault], seed: int, size: int) -> list[Fault]:
+    """Return a seed's faults, and sometimes the return of an older disk, which begins before most membership changes."""
+    random = Random(f"{seed} older disk")
+    if random.random() >= _OLDER_DISK_SHARES.get(size, 0.0):
+        return faults
+    start = random.uniform(0.3, 0.6)
+    added = Fault("older disk", start, random.uniform(0.5, 1.5), random.random(), random.randrange(1 << 30))
+    return sorted([*faults, added], key=lambda fault: fault.at)
 
 
 def _scaled(limits: _Limits) -> _Limits:

@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import struct
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random
 
@@ -71,6 +71,12 @@ class Faults:
         self._damaged: dict[str, str] = {}
         self._failures: dict[str, int] = {}
         self._wipes_voter = False
+        # The member that has two disks, until the operator has erased the older one or given up on it.
+        self._two_disks_id: str | None = None
+        # That member, while it uses the older disk.
+        self._older_disk_id: str | None = None
+        # The peers that stay down until `_older_disk` or `heal` starts them.
+        self._held_down: set[str] = set()
         # The members that the operator has requested last.
         self._requested_members: list[str] = []
         # Whether to wipe a disk once the next configuration entry is written.
@@ -375,6 +381,8 @@ class Faults:
         cluster.call_at(when, start)
 
     def _start(self, peer_id: str) -> None:
+        if peer_id in self._held_down:
+            return
         self._cluster.start(peer_id)
         peer = self._cluster.peers[peer_id]
         if peer.engine is not None and (kind := self._damaged.pop(peer.id, None)) is not None:
@@ -390,6 +398,9 @@ class Faults:
             self._start_later(peer.id, 0.2)
         elif self._is_injected_failure(peer, failure):
             self._start_later(peer.id, 0.3)
+        elif peer.id == self._older_disk_id and "is outdated" in str(failure):
+            self.delivered["refused older disk"] += 1
+            self._erase_older_disk()
         else:
             raise Violation("failure", f"{peer.id} stopped: {failure}") from failure
 
@@ -551,6 +562,7 @@ class Faults:
         return not (
             self._is_healed
             or self._damaged
+            or self._two_disks_id is not None
             or cluster.repairs
             or victim.engine is None
             or (is_change_pending and not is_quorum(rest, [set(self._requested_members)]))
@@ -570,6 +582,80 @@ class Faults:
             self.delivered["disk wipe during a membership change"] += 1
         cluster.wipe(victim.id)
         self._start_later(victim.id, seconds)
+
+    def _older_disk(self, fault: Fault, random: Random) -> None:
+        """Readmit a member without its disk, and later give it that disk back."""
+        cluster = self._cluster
+        members = sorted(self._changeable_members())
+        self._optional.add(fault.kind)
+        # Members that a leader adds meanwhile would not know of the readmission.
+        is_stable = members == sorted(cluster.regular_ids) and "peer list change" not in self._begun
+        if not is_stable or not self._can_lose_disk(victim := cluster.peers[random.choice(members)]):
+            self._retry(fault)
+            return
+        self._two_disks_id = victim.id
+        others = random.sample([peer_id for peer_id in members if peer_id != victim.id], len(members) - 1)
+        steps = self._older_disk_steps(fault, victim, others, random)
+
+        def advance() -> None:
+            if not self._is_healed and (delay := next(steps, None)) is not None:
+                cluster.call_at(cluster.now + delay, advance)
+
+        advance()
+
+    def _older_disk_steps(
+        self, fault: Fault, victim: SimulatedPeer, others: list[str], random: Random
+    ) -> Iterator[float]:
+        """Yield the seconds to wait after each step. The older disk meets the members that lack the latest entries."""
+        cluster, invariants = self._cluster, self._cluster.invariants
+        # The readmission needs a quorum of the others.
+        absent = others[:1] if len(others) > 3 and fault.value < 0.9 else []
+        self._hold_down(absent)
+        self._list_other_members(victim)
+        mount = cluster.unmount(victim.id)
+        self._wiped_at[victim.id] = cluster.now
+        self._start_later(victim.id, 0.0)
+        while not invariants.is_admitted(victim.id):
+            yield 0.05
+        self._release(absent)
+        yield random.choice((0.0, 0.3, 0.3, 0.6))
+        # With the victim, these are a quorum. The leader is the last choice, so that it goes on committing.
+        leader = cluster.leader()
+        lagging = sorted(others, key=lambda peer_id: cluster.peers[peer_id] is leader)[: (len(others) + 1) // 2]
+        self._hold_down(lagging)
+        committed_count = len(invariants.committed)
+        for _ in range(10):
+            yield 0.1
+            if len(invariants.committed) > committed_count:
+                break
+        self._hold_down([victim.id, *others])
+        mount()
+        self._older_disk_id = victim.id
+        self.delivered[fault.kind] += 1
+        # Whoever starts first is likely to campaign first.
+        self._release([random.choice([victim.id, *lagging, *8 * absent])])
+        yield 0.3
+        self._release([victim.id, *lagging])
+        yield fault.duration
+        self._release(others)
+
+    def _hold_down(self, peer_ids: list[str]) -> None:
+        self._held_down.update(peer_ids)
+        for peer_id in peer_ids:
+            if self._cluster.peers[peer_id].engine is not None:
+                self._cluster.power_cut(peer_id)
+
+    def _release(self, peer_ids: list[str]) -> None:
+        for peer_id in peer_ids:
+            if peer_id in self._held_down:
+                self._held_down.remove(peer_id)
+                self._start_later(peer_id, 0.0)
+
+    def _erase_older_disk(self) -> None:
+        if self._older_disk_id is not None:
+            self._erase(self._cluster.peers[self._older_disk_id], 0.0)
+        self._older_disk_id = None
+        self._two_disks_id = None
 
     def _disk_damage(self, fault: Fault, random: Random) -> None:
         """Stop a peer, damage one sector or file, and restart it. If it refuses to start, the operator resyncs it."""
@@ -690,7 +776,7 @@ class Faults:
         first = min(victim.log.first_index for victim in victims)
         indexes = random.sample(range(first, committed + 1), min(len(victims), max(committed + 1 - first, 0)))
         targets = [pair for pair in zip(victims, indexes, strict=False) if self._can_repair(*pair)]
-        if self._damaged or not targets:
+        if self._damaged or self._two_disks_id is not None or not targets:
             self._retry(fault)
             return
         for victim, index in targets:
@@ -788,6 +874,7 @@ class Faults:
             or leader.running.raft.is_reconfiguring
             or not self._operator().is_idle
             or not self._all_are_admitted
+            or self._two_disks_id is not None
         ):
             return set()
         return set(leader.running.raft.configuration.urls)
@@ -801,7 +888,7 @@ class Faults:
     def _peer_list_change(self, fault: Fault, random: Random) -> None:
         """Grow the cluster like a rolling deployment: start new peers with the full list, then restart the rest."""
         cluster = self._cluster
-        if not cluster.invariants.committed:
+        if not cluster.invariants.committed or self._two_disks_id is not None:
             self._retry(fault)
             return
         old = cluster.regular_ids
@@ -879,6 +966,8 @@ class Faults:
         self._active.clear()
         cluster, network = self._cluster, self._network
         cluster.trace.note(cluster.now, "*** all faults healed")
+        self._held_down.clear()
+        self._erase_older_disk()
         self._maybe_keep_one_down()
         network.loss = network.reply_loss = network.duplicates = 0.0
         network.delay_max = 0.001
@@ -901,7 +990,9 @@ class Faults:
 
     @property
     def all_delivered(self) -> bool:
-        """Whether every fault kind that has begun has had an effect."""
+        """Whether every fault kind that has begun has had an effect, and no peer waits for a later step of one."""
+        if self._held_down or (self._two_disks_id is not None and self._older_disk_id is None):
+            return False
         delivered = {kind for kind, is_delivered in self._active if is_delivered()}
         return self._begun - self._optional <= delivered | {kind for kind, count in self.delivered.items() if count}
 

@@ -552,6 +552,119 @@ class TestOlderData:
         cluster.heal()
         cluster.run_until(lambda: wiped.role == "follower")
 
+    @pytest.mark.parametrize("is_witness_slow", [False, True])
+    @pytest.mark.parametrize("has_pre_vote", [False, True])
+    def test_candidate_that_missed_the_readmission(self, has_pre_vote: bool, is_witness_slow: bool) -> None:
+        """The target of a leadership transfer campaigns without a pre-vote."""
+        cluster, (leader, holder, returning, candidate, witness) = running(5)
+        cluster.crash(candidate.id)
+        mount = self.readmit(returning)
+        candidate.start()
+        cluster.run_until(lambda: candidate.log.last_index == leader.log.last_index)
+        cluster.run(0.1)
+        cluster.crash(candidate.id, witness.id)
+        cluster.commit(b"second")
+        cluster.crash(leader.id, holder.id)
+        mount()
+        cluster.start(candidate.id, witness.id)
+        slow = witness if is_witness_slow else returning
+        slow.paused_until = cluster.now + 0.01
+        raft = candidate.running.raft
+        campaign = raft.become_pre_candidate if has_pre_vote else raft.become_candidate
+        candidate.call_soon(lambda: campaign(candidate.now(), "a test"))
+        cluster.run_until(lambda: cluster.leaders or returning.failure)
+        assert not cluster.leaders
+        assert f"the data of {returning.id} is outdated" in str(returning.failure)
+        cluster.start(holder.id)
+        cluster.commit(b"third")
+        cluster.run_until(lambda: candidate.data == [b"first", b"second", b"third"])
+
+    def test_vote_of_newer_data_counts_at_once(self) -> None:
+        cluster, (leader, other, readmitted, candidate, _) = running(5)
+        cluster.crash(candidate.id)
+        self.readmit(readmitted)
+        candidate.start()
+        cluster.run_until(lambda: candidate.log.last_index == leader.log.last_index)
+        cluster.crash(leader.id, other.id)
+        for peer in cluster.alive:
+            peer.running.raft.end_leader_lease()
+        candidate.call_soon(lambda: candidate.running.raft.become_candidate(candidate.now(), "a test"))
+        cluster.run(2.5 * cluster.delay)
+        assert cluster.leaders == [candidate]
+
+    def test_older_data_stops_if_a_voter_knows_its_point(self) -> None:
+        cluster, (leader, returning, witness) = running()
+        mount = self.readmit(returning)
+        cluster.crash(leader.id)
+        deliver = cluster.deliver
+        cluster.deliver = lambda *args: None if args[0] == witness.id else deliver(*args)
+        mount()
+        cluster.run(2.0)
+        assert f"'{witness.id}' has seen it rejoin" in str(returning.failure)
+
+    @pytest.mark.parametrize("points", [None, [], {"1": [1]}, {"1": [1, -1]}, {"1": ["1", "1"]}])
+    def test_vote_with_invalid_points_is_dropped(self, points: object) -> None:
+        cluster, (leader, *others) = running()
+        cluster.crash(leader.id)
+        vote = Protocols.VOTE_WITH_POINT.encode_response(others[0].term, True, True, 1, 1, points)
+        cluster.change_reply = lambda peer_id, frames: [frames[0], *vote] if len(frames) == 1 + len(vote) else frames
+        cluster.run(2.0)
+        assert not cluster.leaders
+        assert all(peer.running.dropped["malformed reply"] for peer in others)
+
+    @staticmethod
+    def hide_point(cluster: VirtualCluster, receivers: set[str]) -> None:
+        """Drop the polls that announce a point to any peer that is in ``receivers`` at the time."""
+        deliver = cluster.deliver
+
+        def deliver_others(source: str, target: str, frames: list[bytes]) -> None:
+            is_poll = frames[1] == constants.REQUEST_LOG_INFO
+            if not (is_poll and target in receivers and Protocols.POLL_WITH_POINT.decode_request(frames[1:])[-1]):
+                deliver(source, target, frames)
+
+        cluster.deliver = deliver_others  # type: ignore[method-assign]
+
+    def test_waits_until_the_leader_has_the_point(self) -> None:
+        """Otherwise, the leader would let older data catch up, and count its acknowledgments."""
+        cluster, (leader, wiped, *_) = running(5)
+        self.hide_point(cluster, hidden := {leader.id})
+        restart(wiped, wiped=True)
+        cluster.run(1.0)
+        assert admission_state(wiped) == ("joining", [leader.id])
+        hidden.clear()
+        cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_witnesses_respond_again_after_the_leader(self) -> None:
+        """One of them may have lost its disk since, and have been readmitted by members that lacked the point."""
+        cluster, (leader, wiped, *others) = running(5)
+        self.hide_point(cluster, hidden := {leader.id})
+        restart(wiped, wiped=True)
+        cluster.run(1.0)
+        hidden.symmetric_difference_update({leader.id, *(peer.id for peer in others)})
+        cluster.run(1.0)
+        assert admission_state(wiped) == ("joining", sorted(hidden))
+        hidden.clear()
+        cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_witness_in_a_later_term_does_not_count(self) -> None:
+        """It has elected a leader that does not know the point."""
+        cluster, (leader, wiped, successor, *voters) = running(5)
+        self.hide_point(cluster, hidden := {successor.id, *(voter.id for voter in voters)})
+        restart(wiped, wiped=True)
+        cluster.run(1.0)
+        cluster.cut = cluster.links_between([[leader.id, wiped.id], hidden])
+        for voter in voters:
+            voter.running.raft.end_leader_lease()
+        successor.call_soon(lambda: successor.running.raft.become_candidate(successor.now(), "a test"))
+        cluster.run_until(lambda: successor.role == "leader")
+        # The last report of the old leader remains.
+        cluster.cut = {(wiped.id, leader.id), (wiped.id, successor.id)}
+        hidden.clear()
+        cluster.run(1.0)
+        assert wiped.role != "follower"
+        cluster.heal()
+        cluster.run_until(lambda: wiped.role == "follower")
+
     def test_readmitted_member_may_go_back_to_zmq_raft(self) -> None:
         """It responds to no Capabilities, has fallen behind, and is needed for the quorum."""
         cluster, (leader, member, other) = running()

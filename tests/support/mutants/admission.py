@@ -101,6 +101,48 @@ ADMISSION = (
         f"{_OLDER_DATA}::test_replaced_witness_learns_the_point",
         ("simulation/test_scenarios.py::test_acknowledged_updates_survive_the_return_of_an_older_disk", {"seed": 1}),
     ),
+    Mutant(
+        "admission: a candidate does not learn the points of its voters",
+        "28",
+        lambda: without(OutboundRpcs, "_learn_points"),
+        (f"{_OLDER_DATA}::test_candidate_that_missed_the_readmission", {"has_pre_vote": True, "is_witness_slow": True}),
+    ),
+    UnsimulatedMutant(
+        "admission: a vote counts although a later one shows that its data is older",
+        "28",
+        lambda: without(Raft, "discard_votes"),
+        (
+            f"{_OLDER_DATA}::test_candidate_that_missed_the_readmission",
+            {"has_pre_vote": False, "is_witness_slow": True},
+        ),
+    ),
+    UnsimulatedMutant(
+        "admission: the vote of older data counts",
+        "28",
+        changed(OutboundRpcs, "_receive_vote", " and peer.id not in older_ids", ""),
+        (
+            f"{_OLDER_DATA}::test_candidate_that_missed_the_readmission",
+            {"has_pre_vote": False, "is_witness_slow": False},
+        ),
+    ),
+    UnsimulatedMutant(
+        "admission: the leader need not be a witness",
+        "28",
+        changed(Admission, "_missing_witnesses", "self.leader_id in witnesses", "True"),
+        f"{_OLDER_DATA}::test_waits_until_the_leader_has_the_point",
+    ),
+    UnsimulatedMutant(
+        "admission: a witness counts before the leader has the point",
+        "28",
+        changed(Admission, "_announce", "elif may_overlap", "elif False"),
+        f"{_OLDER_DATA}::test_witnesses_respond_again_after_the_leader",
+    ),
+    UnsimulatedMutant(
+        "admission: a witness in a later term counts",
+        "28",
+        changed(Admission, "_missing_witnesses", "report.term <= point.term", "True"),
+        f"{_OLDER_DATA}::test_witness_in_a_later_term_does_not_count",
+    ),
     UnsimulatedMutant(
         "admission: a member is readmitted without witnesses",
         "28",

@@ -37,6 +37,8 @@ class Held:
     identity: bytes
     message_type: bytes
     frames: list[bytes]
+    #: For a reply: the frames of its request.
+    request: list[bytes] | None = None
 
 
 class ScriptedPeer(Peer):
@@ -71,7 +73,7 @@ class ScriptedCluster(VirtualCluster):
         #: The peers with a pending loop iteration.
         self.due: list[Peer] = []
         # The type of each request, by socket identity and message id.
-        self._request_types: dict[tuple[bytes, bytes], bytes] = {}
+        self._requests: dict[tuple[bytes, bytes], list[bytes]] = {}
 
     # --- time -------------------------------------------------------------------------------------------------------
 
@@ -137,13 +139,14 @@ class ScriptedCluster(VirtualCluster):
     def deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         frames = [frames[0], *to_append_entries(frames[1:])]
         held = Held(source, target, False, self.identity(source, target), frames[1], frames)
-        self._request_types[held.identity, frames[0]] = held.message_type
+        self._requests[held.identity, frames[0]] = frames
         if held.message_type in _SHOWN:
             self._hold(held)
 
     def _deliver_reply(self, source: str, target: str, identity: int, frames: list[bytes]) -> None:
         name = self._routing_ids[target, source, identity]
-        self._hold(Held(source, target, True, name, self._request_types[name, frames[0]], frames))
+        request = self._requests[name, frames[0]]
+        self._hold(Held(source, target, True, name, request[1], frames, request))
 
     def _hold(self, held: Held) -> None:
         is_lost = (held.source, held.target) in self.cut

@@ -319,7 +319,9 @@ def entry_text(entry: LogEntry) -> str:
 
 def message_text(held: Held) -> str:
     """Format a message between peers."""
-    return (_reply_text if held.is_reply else _request_text)(held.message_type, held.frames[1:])
+    if held.request is None:
+        return _request_text(held.message_type, held.frames[1:])
+    return _reply_text(held.message_type, held.frames[1:], held.request[1:])
 
 
 def _request_text(message_type: bytes, frames: Sequence[bytes]) -> str:
@@ -339,14 +341,15 @@ def _request_text(message_type: bytes, frames: Sequence[bytes]) -> str:
     return "transfer" if message_type == constants.TRANSFER_NOTICE else "ping"
 
 
-def _reply_text(message_type: bytes, frames: Sequence[bytes]) -> str:
+def _reply_text(message_type: bytes, frames: Sequence[bytes], request: Sequence[bytes]) -> str:
     if frames[0] == constants.REJECTED:
         return f"rejected: {frames[1].decode()}"
     if message_type == constants.PING:
         return "pong"
     if message_type == constants.REQUEST_VOTE:
         term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
-        what = "vote" if would_grant is None else "pre-vote"
+        *_, is_pre_vote, _, _ = Protocols.PRE_VOTE.decode_request(request)
+        what = "pre-vote" if is_pre_vote else "vote"
         return f"{what} {'granted' if granted or would_grant else 'refused'}, term {term}"
     if message_type == constants.APPEND_ENTRIES:
         term, success, conflict, _ = Protocols.APPEND_ENTRIES.decode_response(frames)

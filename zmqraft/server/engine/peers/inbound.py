@@ -246,16 +246,22 @@ class InboundRpcs:
         is_pre_vote, run_id, reason, point_term, point_index = extension
         self._identities.observe(candidate_id, run_id, is_response=False)
         self._check_sender(identity, candidate_id)
-        self._readmissions.check_own(identity, candidate_id, point_of(point_term, point_index))
+        is_own_cluster = self._readmissions.is_own_cluster(identity)
+        if is_own_cluster:
+            self._readmissions.check_own(candidate_id, point_of(point_term, point_index))
         self._check_term(candidate_id, term, now, from_leader=False)
         request = RequestVote(candidate_id, term, last_index, last_term, bool(is_pre_vote), _sanitize(reason or ""))
         reply = self._raft.step_request_vote(request, now)
         if reply is None:
             return None
-        if is_pre_vote:
-            # The fields are (term, vote granted, pre-vote granted). A pre-vote never grants the actual vote.
-            return Protocols.PRE_VOTE.encode_response(reply.term, False, reply.granted)
-        return Protocols.REQUEST_VOTE.encode_response(reply.term, reply.granted)
+        # The fields are (term, vote granted, pre-vote granted). A pre-vote never grants the actual vote.
+        values: list[object] = [reply.term, False, reply.granted] if is_pre_vote else [reply.term, reply.granted, False]
+        if is_own_cluster:
+            points = {peer_id: [*point] for peer_id, point in self._readmissions.points.items()}
+            values += [self._raft.log.last_term, self._raft.log.last_index, points]
+        elif not is_pre_vote:
+            return Protocols.REQUEST_VOTE.encode_response(reply.term, reply.granted)
+        return Protocols.VOTE_WITH_POINT.encode_response(*values)
 
     def _append_entries(
         self, identity: bytes, frames: Sequence[bytes], entries: EntryBatch | None, now: float
@@ -325,7 +331,8 @@ class InboundRpcs:
         if peer_id is None:
             return encode(self._limits.append_size_max)
         if peer_id != self._raft.id:
-            self._readmissions.check_own(identity, peer_id, point_of(point_term, point_index))
+            if self._readmissions.is_own_cluster(identity):
+                self._readmissions.check_own(peer_id, point_of(point_term, point_index))
             # A peer that has started without data may vote only once it is *admitted*; see `Admission`.
             if url is not None and not self._raft.is_admitted:
                 self._identities.observe_leader(peer_id, url)

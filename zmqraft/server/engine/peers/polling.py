@@ -20,7 +20,7 @@ from zmqraft.errors import RemoteProtocolError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.engine.peers.addresses import MemberReport
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.engine.peers.readmissions import Point
+from zmqraft.server.engine.peers.readmissions import Point, is_map_of_points
 
 #: The interval between rounds backs off from the minimum to the maximum, in seconds.
 _INTERVAL_MIN = 0.05
@@ -42,13 +42,6 @@ def _is_list_of_strings(value: object) -> bool:
 
 def _is_map_of_flags(value: object) -> bool:
     return isinstance(value, dict) and all(isinstance(flag, bool) for flag in value.values())
-
-
-def _is_point(value: object) -> bool:
-    match value:
-        case [int(term), int(index)]:
-            return 0 <= term <= constants.INTEGER_MAX and 0 <= index <= constants.INTEGER_MAX
-    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +119,7 @@ class AdmissionRecord:
                     and (runs_zmqraft is None or _is_map_of_flags(runs_zmqraft))
                     and isinstance(is_new, bool | None)
                     and (keys is None or _is_list_of_strings(keys))
-                    and isinstance(points, dict)
-                    and all(map(_is_point, points.values()))
+                    and is_map_of_points(points)
                 ):
                     required = (incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
                     readmitted = {peer_id: Point(*map(int, point)) for peer_id, point in points.items()}

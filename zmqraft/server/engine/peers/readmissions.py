@@ -5,8 +5,9 @@ later, the member has forgotten its votes and acknowledgments in between, and co
 acknowledged writes.
 
 A member's *readmission point* is the committed entry that it had to copy for its last admission. Its newer data always
-has that entry, and its older data never does. A quorum of the other members store the point before the member is
-admitted, and remind the member of it when they need its vote or acknowledgments.
+has that entry, and its older data never does. The leader and a quorum of the other members, the *witnesses*, store the
+point before the member is admitted. Every later election needs the vote of a witness, and a vote carries the voter's
+points. So each winner knows the point, and accepts neither a vote nor acknowledgments from older data.
 
 See docs/protocol.md, "Older data", and the model in tests/model/admission.pml.
 """
@@ -14,8 +15,9 @@ See docs/protocol.md, "Older data", and the model in tests/model/admission.pml.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
+from zmqraft import constants
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
 from zmqraft.server.engine.peers.identities import Identities, cluster_of, is_peer_connection
@@ -33,6 +35,18 @@ def point_of(term: int | None, index: int | None) -> Point | None:
     return None if term is None or index is None else Point(term, index)
 
 
+def is_map_of_points(value: object) -> TypeGuard[dict[str, list[int]]]:
+    """Return whether a decoded JSON value holds valid points by peer id."""
+    return isinstance(value, dict) and all(isinstance(key, str) and _is_point(item) for key, item in value.items())
+
+
+def _is_point(value: object) -> bool:
+    match value:
+        case [int(term), int(index)]:
+            return 0 <= term <= constants.INTEGER_MAX and 0 <= index <= constants.INTEGER_MAX
+    return False
+
+
 class Readmissions:
     """The readmission points that this peer knows."""
 
@@ -46,7 +60,7 @@ class Readmissions:
     def merge(self, points: Mapping[str, Sequence[int]]) -> None:
         """Adopt the points that are later than the known ones."""
         for peer_id, values in points.items():
-            point = Point(*values)
+            point = Point(*map(int, values))
             if point > self.points.get(peer_id, Point(0, 0)):
                 self.points = self.points | {peer_id: point}
 
@@ -54,17 +68,21 @@ class Readmissions:
         """Adopt the point that a member announces, if it is committed. No later data of that member can lack it."""
         raft = self._raft
         is_committed = point.log_index <= raft.commit_index and point.term <= raft.log.last_term
-        if is_committed and peer_id in raft.configuration and self._is_own_cluster(identity):
+        if is_committed and peer_id in raft.configuration and self.is_own_cluster(identity):
             self.merge({peer_id: point})
 
-    def check_own(self, identity: bytes, sender_id: str, point: Point | None) -> None:
+    def is_older(self, peer_id: str, last_entry: Point | None) -> bool:
+        """Return whether a log that ends at ``last_entry`` is known to be from before that peer's readmission."""
+        return last_entry is not None and last_entry < self.points.get(peer_id, Point(0, 0))
+
+    def check_own(self, sender_id: str, point: Point | None) -> None:
         """Compare this peer's log with the point that another peer has stored for it.
 
         Raises:
             ConfigurationError: This peer's data is from before its readmission. The host must stop.
         """
         raft = self._raft
-        if point is None or not raft.is_admitted or not self._is_own_cluster(identity):
+        if point is None or not raft.is_admitted:
             return
         if (raft.log.last_term, raft.log.last_index) < point:
             raise ConfigurationError(
@@ -73,5 +91,6 @@ class Readmissions:
                 f"acknowledged writes. Start the peer with its newer data. Or, {RESYNC_REMEDY}"
             )
 
-    def _is_own_cluster(self, identity: bytes) -> bool:
+    def is_own_cluster(self, identity: bytes) -> bool:
+        """Return whether a request comes from a zmqraft peer of this cluster. Other points mean nothing here."""
         return is_peer_connection(identity) and cluster_of(identity) == self._identities.cluster_id
