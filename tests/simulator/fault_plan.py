@@ -113,7 +113,7 @@ def with_replica_faults(faults: list[Fault], seed: int, seconds: float) -> list[
 
 
 def with_older_disk(faults: list[Fault], seed: int, size: int) -> list[Fault]:
-    """Return a seed's faults, and sometimes the return of an older disk, which begins before most membership changes."""
+    """Return a seed's faults, and sometimes the return of an older disk, ahead of most membership changes."""
     random = Random(f"{seed} older disk")
     if random.random() >= _OLDER_DISK_SHARES.get(size, 0.0):
         return faults
