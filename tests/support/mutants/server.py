@@ -69,7 +69,7 @@ SERVER = (
     Mutant(
         "a query ignores its read index",
         "38",
-        changed(MachineAdapter, "_serve_queries", "advance(applied_index)", "advance(1 << 62)"),
+        changed(MachineAdapter, "_serve_queries", "advance(applied_index, self._applied_at)", "advance(1 << 62)"),
         _call_test("test_query_waits_for_its_read_index"),
     ),
     # Needs a query between an election and the first commit.
