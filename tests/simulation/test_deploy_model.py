@@ -355,16 +355,15 @@ class Run:
 
     def rebuild_order(self, key: str) -> None:
         if self.call(Space.MAY_GROW, "rebuild", key) is not REFUSED:
-            order = self.orders[key]
+            # A pydantic model is rebuilt by a call of its class, which makes a new value. The other kinds are copied.
+            is_new = self.release.order_kind == "pydantic"
+            order = reset_unknown_fields(self.release, self.orders[key], of_order=is_new, of_line=False)
             self.replace_order(key, order | {"edits": order["edits"] + 1}, "rebuild")
 
     def copy_order(self, key: str) -> None:
         is_deep = self.chance(0.5)
         if self.call(Space.MAY_GROW, "copy_order", key, is_deep) is not REFUSED:
-            # The order keeps its fields, because it replaces one that the command has read. Its line is in a list.
-            loses_line = is_deep and self.release.line_kind in KINDS_WITHOUT_DICT
-            order = reset_unknown_fields(self.release, self.orders[key], of_order=False, of_line=loses_line)
-            self.replace_order(key, order, "copy")
+            self.replace_order(key, self.orders[key], "copy")
 
     def resend_order(self, key: str) -> None:
         """Read an order, and write the same instance back."""
