@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
-from support.process import program, run_process
+from support.process import program, run_process, run_python
 from zmqraft import CommandError, KeyValue, LogEntry, Peer, SnapshotBase, StateMachineBase, ZmqRaft
 from zmqraft.cli.keys import create_key
 from zmqraft.protocol.url import with_key
@@ -75,3 +75,28 @@ def test_cluster_with_a_snapshot_transfer_and_a_failure(tmp_path: Path) -> None:
 @pytest.mark.parametrize("scenario", ["asyncio_peer", "object_peer", "asyncio_object_peer", "monitor"])
 def test_peer(tmp_path: Path, scenario: str) -> None:
     check_no_imports(scenario, configure(tmp_path, "a"))
+
+
+def test_fork_waits_for_a_name_lookup(tmp_path: Path) -> None:
+    """The child would inherit the locks that the C library holds during a lookup, like that of an import."""
+    code = """
+import os, socket, threading, time, zmqraft, zmqraft._process
+zmqraft._process._FORK_WAIT_S = 1e6
+has_begun, is_forking, has_ended = threading.Event(), threading.Event(), threading.Event()
+def look_up(*_, **__):
+    has_begun.set()
+    is_forking.wait()
+    time.sleep(0.1)
+    has_ended.set()
+    return []
+socket.getaddrinfo = look_up
+zmqraft.ZmqRaftProducer("tcp://localhost:1").send(b"event")
+os.register_at_fork(before=is_forking.set)
+has_begun.wait()
+if os.fork() == 0:
+    print(has_ended.is_set(), flush=True)
+else:
+    os.wait()
+os._exit(0)
+"""
+    assert run_python(code, tmp_path).stdout == "True\n"
