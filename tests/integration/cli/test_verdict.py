@@ -107,6 +107,8 @@ def test_unauthorized_replica_cannot_see_the_cluster(hosts: Hosts) -> None:
 def test_removed_member_cannot_see_the_cluster(hosts: Hosts, is_down_meanwhile: bool) -> None:
     hosts.start("abc")
     hosts.seen_by("c", "3 of 3 members are up.")
+    # A member that stops before it has stored anything starts over as a founder, and gives other advice.
+    wait_for(lambda: hosts.peers["c"].last_applied, "the first entry")
     if is_down_meanwhile:
         hosts.stop("c")
     assert hosts.run("member remove", "c").returncode == 0
