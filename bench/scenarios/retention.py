@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import time
 from dataclasses import replace
 from multiprocessing.connection import Connection
@@ -57,8 +58,8 @@ def _serve(connection: Connection, settings: Settings) -> None:
     """Run a peer. Respond to each message with the table cells for the time since the previous one."""
     cpu_before_s = 0.0
     with build_peer(settings) as peer:
-        assert peer._thread is not None
-        raft_clock = time.pthread_getcpuclockid(peer._thread.ident or 0)
+        (raft_thread,) = (thread for thread in threading.enumerate() if thread.name == f"zmqraft {peer.id}")
+        raft_clock = time.pthread_getcpuclockid(raft_thread.ident or 0)
         connection.send("ready")
         while True:
             pause_s = 0.0

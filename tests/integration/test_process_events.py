@@ -39,7 +39,7 @@ from zmqraft.cli.keys import create_key
 from zmqraft.client.io import io_thread
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import build_peer
-from zmqraft.server.runtime.peer import local_updates_of
+from zmqraft.server.runtime.peer import lifecycle_of
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, SnapshotWriter
 
 Urls = tuple[str, str]
@@ -288,7 +288,7 @@ def test_close_returns_while_interrupted_code_holds_a_future(
     monkeypatch.setattr(io_thread, "HANDLER_WAIT_S", 0.01)
     monkeypatch.setattr(_process, "HANDLER_WAIT_S", 0.01)
     guest, future = open_guest("ZmqRaft"), io_thread.RequestFuture[None]()
-    driver = local_updates_of(guest.subject).client(io_thread.IoThread).driver
+    driver = lifecycle_of(guest.subject).local_updates.client(io_thread.IoThread).driver
     with future._condition:
         driver.call(lambda _: future.set_result(None))
         guest.close()

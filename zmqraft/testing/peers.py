@@ -39,7 +39,7 @@ from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.objects import path_of, source_of
 from zmqraft.replicated.store.view import View
 from zmqraft.server.runtime.parts import Parts
-from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts, start_new_term
+from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence
 
 _O = TypeVar("_O", bound=PeerBase)
@@ -205,7 +205,10 @@ class _MemoryPeerBase(PeerBase):
 
         def switch() -> None:
             member.replace_code(catalog)
-            start_new_term(peer, "the code was replaced")
+            now = time.monotonic()
+            reason = "the code was replaced"
+            peer.engine.raft.step_down(now, reason)
+            peer.engine.raft.become_candidate(now, reason)
 
         peer.call_soon(switch)
 

@@ -80,7 +80,7 @@ class OnDisk(InMemory):
 
 def is_settled(peer: ZmqRaft) -> bool:
     """Return whether a peer has no snapshot to write or install. The status does not show that."""
-    compactor = peer._started().compactor
+    compactor = peer._lifecycle.started_host().compactor
     answers: list[bool] = []
 
     def check() -> None:

@@ -29,6 +29,7 @@ from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import DataSettings, PeerAddress, Settings, ZmqRaft
+from zmqraft.server.runtime.lifecycle import Lifecycle
 from zmqraft.storage import lock_directory
 
 CLASSES = [prefix + name for name in ("Peer", "Observer", "ZmqRaft") for prefix in ("", "asyncio.")]
@@ -218,9 +219,10 @@ def test_close_while_start_waits_for_quorum(subject: Subject) -> None:
 @members
 @pytest.mark.parametrize("step", ["_prepare", "start"])
 def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    owner: type = ZmqRaft
     if subject.is_raft and step == "_prepare":
-        step = "_run"  # It is already constructed.
-    peer, original, closing = subject.create(), getattr(ZmqRaft, step), []
+        owner, step = Lifecycle, "_run"  # It is already constructed.
+    peer, original, closing = subject.create(), getattr(owner, step), []
 
     def close_first(*arguments: Any, **options: Any) -> None:
         closing.append(subject.submit(peer.close))
@@ -228,7 +230,7 @@ def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, s
             closing[0].result(0.2)
         original(*arguments, **options)
 
-    monkeypatch.setattr(ZmqRaft, step, close_first)
+    monkeypatch.setattr(owner, step, close_first)
     with contextlib.suppress(ClosedError):
         subject.run(peer.start)
     closing[0].result(WAIT_TIMEOUT_S)
@@ -238,13 +240,13 @@ def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, s
 
 @pytest.mark.parametrize("subject", ["asyncio.ZmqRaft"], indirect=True)
 def test_start_raises_if_closed_while_opening(subject: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
-    peer, original = subject.create(), ZmqRaft._open
+    peer, original = subject.create(), Lifecycle._open
 
-    def close_first(raft: ZmqRaft, *arguments: Any) -> None:
-        raft.close()
-        original(raft, *arguments)
+    def close_first(*arguments: Any) -> None:
+        peer.peer.close()
+        original(*arguments)
 
-    monkeypatch.setattr(ZmqRaft, "_open", close_first)
+    monkeypatch.setattr(Lifecycle, "_open", close_first)
     with pytest.raises(ClosedError):
         subject.run(peer.start)
     lock_directory(subject.directory / "a").close()

@@ -229,7 +229,7 @@ def test_connection_flood_does_not_speed_up_eviction_of_slow_readers(
     with contextlib.closing(build_peer(cluster_settings(tmp_path, 1)[0])) as peer:
         peer.engine.unread.add_pending(b"client", backpressure.TOTAL_SIZE_MAX)
         for now in range(1000, 2000, 5):
-            peer._opened._sockets.enforce_limits(now / 1000)
+            peer._lifecycle.platform._sockets.enforce_limits(now / 1000)
     assert evictions == [1000, 1200, 1400, 1600, 1800]
 
 

@@ -179,7 +179,7 @@ def test_complete_appends_do_not_add_up_to_an_oversized_message(monkeypatch: pyt
     with LocalCluster(None, 2) as cluster:
         leader = cluster.leader()
         (follower,) = {*cluster.peers.values()} - {leader}
-        sockets = follower._opened._sockets
+        sockets = follower._lifecycle.platform._sockets
         for _ in range(8):
             for _ in range(10):
                 leader.submit(bytes(4000)).result(WAIT_TIMEOUT_S)

@@ -205,7 +205,7 @@ def test_peer_rejects_own_replaced_key(tmp_path: Path) -> None:
     settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
     members = tuple((each.id, each.url) for each in settings)
     with contextlib.closing(build_peer(admitted(settings[0]))) as peer:
-        sockets = peer._opened._sockets
+        sockets = peer._lifecycle.platform._sockets
         assert sockets._access is not None
         own = sockets._access.keys.public
         assert own in sockets._access.roles

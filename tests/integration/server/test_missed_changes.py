@@ -113,7 +113,7 @@ def test_limits_of_peer_role(tmp_path: Path) -> None:
         assert may_request_votes(peer.url, key_of_peer(keys / "promoted"))
         assert not may_request_votes(peer.url, key_of_peer(keys / "replica"))
         for name in ("rotated", "spare"):
-            assert peer._opened._sockets.identify(key_of_peer(keys / name).public) is None
+            assert peer._lifecycle.platform._sockets.identify(key_of_peer(keys / name).public) is None
         with RawClient(peer.url, keys=second.keys) as leader:
             leader.send(b"\1", *Protocols.PING.encode_request(constants.PING, SECRET, "2", 1000, 1))
             wait_for(lambda: peer.leader_id == "2", "the leader")

@@ -210,7 +210,7 @@ def test_entry_without_client_takes_one_iteration(settings: Settings, monkeypatc
 def test_io_threads_use_batch_policy_under_load(settings: Settings) -> None:
     def policies() -> set[int]:
         """Return the scheduling policies of the threads."""
-        return {os.sched_getscheduler(task) for task in peer._opened._sockets.io_threads.ids}
+        return {os.sched_getscheduler(task) for task in peer._lifecycle.platform._sockets.io_threads.ids}
 
     with build_peer(settings) as peer, ZmqRaftClient(settings.url, secret=SECRET) as client:
         client.request_update(None, b"alone")
