@@ -34,8 +34,9 @@ from support.command import WAIT_TIMEOUT_S, free_url
 from support.process import run_program
 from zmqraft import Client, ClosedError, KeyValue, Peer, _process
 from zmqraft._logging import LOG_QUEUE, get_logger
-from zmqraft.cli.appender import Appender
+from zmqraft.cli.appender import append_all
 from zmqraft.cli.keys import create_key
+from zmqraft.client.bulk import BulkProducer
 from zmqraft.client.io import io_thread
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import build_peer
@@ -217,8 +218,7 @@ def test_endless_wait_notices_a_signal_that_has_not_woken_it(open_guest: Opener,
         elif name == "log append":
             end_of_input = threading.Event()
             stack.callback(end_of_input.set)
-            appender = stack.enter_context(Appender([free_url()]))
-            wait = partial(appender.append_all, iter(end_of_input.wait, True), None, Mock())
+            wait = partial(append_all, BulkProducer([free_url()]), iter(end_of_input.wait, True), None, Mock())
         else:
             subject = open_guest(name).subject
             wait = subject.wait_closed if name == "ZmqRaft" else partial(list, subject)

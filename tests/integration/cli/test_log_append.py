@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import itertools
 import json
-import math
 import re
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
 
+from support.clusters.local_cluster import wait_for
 from support.command import printed, run_command
+from support.network.fake_peers import SECRET, FakePeers, Frames, fake_peers
 from support.process import ZMQRAFT, Process
 from zmqraft.cli import appender
-from zmqraft.cli.appender import Appender, Committed, read_lines
+from zmqraft.cli.appender import append_all, read_lines
+from zmqraft.client import bulk
+from zmqraft.client.bulk import BulkProducer
+from zmqraft.client.io.producer import Committed
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
-from zmqraft.errors import DiskFullError
+from zmqraft.protocol import Protocols
 from zmqraft.testing import LocalCluster
 
 LINES = [b"line %d\n" % number for number in range(1, 10_001)]
@@ -31,10 +38,16 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def in_doubt(lines: str, last: int) -> str:
+@pytest.fixture
+def scripted() -> Iterator[FakePeers]:
+    with fake_peers(1) as running:
+        yield running
+
+
+def in_doubt(lines: str) -> str:
     return (
-        f"zmqraft: line(s) {lines} may or may not be in the log; all others up to line {last} are committed, and no "
-        "later line was sent"
+        f"zmqraft: lines {lines} may or may not be in the log; all earlier lines are committed, and no later line was "
+        "sent"
     )
 
 
@@ -66,12 +79,14 @@ def test_line_that_the_client_refuses_ends_the_input(cluster: LocalCluster) -> N
     assert printed("log", "read", "-c", cluster.config) == b"".join(LINES[:1000])
 
 
-def test_line_that_the_leader_refuses_is_named(cluster: LocalCluster) -> None:
+def test_line_that_the_leader_refuses_leaves_no_gap(cluster: LocalCluster) -> None:
     content = b"".join([*LINES[:50], b"x" * 3000 + b"\n", *LINES[50:100]])
     result = run_command("log", "append", "-c", cluster.config, input=content)
     assert (result.returncode, len(result.stdout.splitlines())) == (1, 50)
-    assert result.stderr.decode().splitlines()[0] == in_doubt("51", 101)
-    assert printed("log", "read", "-c", cluster.config) == b"".join(LINES[:100])
+    report, error = result.stderr.decode().splitlines()
+    assert report == in_doubt("51 to 101")
+    assert "has 3001 bytes" in error
+    assert printed("log", "read", "-c", cluster.config) == b"".join(LINES[:50])
 
 
 def test_lost_leader_names_the_lines_in_doubt(cluster: LocalCluster) -> None:
@@ -82,8 +97,8 @@ def test_lost_leader_names_the_lines_in_doubt(cluster: LocalCluster) -> None:
         process.send("two\nthree\nfour")
         assert (process.finish(), len(process.output)) == (1, 1)
     report, error = process.log
-    assert report == in_doubt("2 to 4", 4)
-    assert re.search("request id [0-9a-f]{24} timed out, and may or may not have been committed", error)
+    assert report == in_doubt("2 to 4")
+    assert re.search("request id [0-9a-f]{24} may or may not have been committed", error)
 
 
 def test_interrupt_names_the_lines_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,51 +111,78 @@ def test_interrupt_names_the_lines_in_doubt(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(ClientSession, "start", start_and_interrupt)
     result = run_command("log", "append", "-u", UNREACHABLE, "--timeout", "inf", input=b"".join(LINES[:3]))
     assert (result.returncode, result.stdout) == (130, b"")
-    assert result.stderr.decode().strip() == in_doubt("1 to 3", 3)
+    assert result.stderr.decode().strip() == in_doubt("1 to 3")
 
 
 def test_outage_stops_the_reading() -> None:
     result = run_command("log", "append", "-u", UNREACHABLE, "--timeout", "0.3", input=b"".join(LINES))
     report, _ = result.stderr.decode().splitlines()
     last = int(re.findall(r"\d+", report)[-1])
-    assert report == in_doubt(f"1 to {last}", last)
+    assert report == in_doubt(f"1 to {last}")
     assert last < len(LINES) / 2
 
 
-def test_gaps_are_named(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    requests: list[Request] = []
-    full = DiskFullError("full")
+def test_full_disk_is_named_at_the_timeout(scripted: FakePeers) -> None:
+    refusal = Protocols.REQUEST_UPDATE.encode_response(False, None, "the disk is nearly full")
+    scripted["1"].script[b"="] = lambda _: [refusal]
+    result = run_command("log", "append", "-u", scripted.urls[0], "--secret", SECRET.decode(), "--timeout", "2", "x")
+    assert (result.returncode, result.stdout) == (1, b"")
+    assert re.search("the disk is nearly full. Timed out after 2 s: .* request id", result.stderr.decode())
 
-    def start(_session: ClientSession, request: Request, _now: float) -> None:
-        requests.append(request)
-        if len(requests) == 5:
-            requests[4].sink.set_result(range(30, 32))
-            requests[3].sink.set_exception(full)
-            requests[2].sink.set_result(range(20, 22))
-            requests[1].sink.set_exception(full)
-            requests[0].sink.set_result(range(10, 12))
 
-    monkeypatch.setattr(ClientSession, "start", start)
+def test_timeout_restarts_with_each_commit_and_after_a_pause_of_the_input(
+    scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    skipped_s = 0
+    clock = Mock(side_effect=lambda: time.monotonic() + skipped_s)
     committed: list[Committed] = []
-    with Appender([UNREACHABLE]) as client, pytest.raises(DiskFullError):
-        client.append_all([LINES[:2]] * 5, None, committed.append)
-    assert [each.indexes for each in committed] == [range(10, 12)]
-    assert capsys.readouterr().err.strip() == in_doubt("3 to 4, 7 to 8", 10)
+
+    def skip_most_of_the_timeout() -> None:
+        nonlocal skipped_s
+        skipped_s += 600
+        count = clock.call_count
+        wait_for(lambda: clock.call_count > count + 10, "checks of the timeout")
+
+    def commit_slowly(arguments: Frames) -> list[Frames]:
+        wait_for(lambda: len(committed) == len(scripted.log), "the previous index")
+        skip_most_of_the_timeout()
+        return [Protocols.REQUEST_UPDATE.encode_response(True, scripted.commit(arguments[0]))]
+
+    def chunks() -> Iterator[list[bytes]]:
+        skip_most_of_the_timeout()
+        yield LINES[:3]
+
+    scripted["1"].script[b"="] = commit_slowly
+    monkeypatch.setattr(BulkProducer, "_now", clock)
+    monkeypatch.setattr(bulk, "SIGNAL_CHECK_INTERVAL_S", 0.001)
+    producer = BulkProducer(scripted.urls, secret=SECRET, timeout=1000, rpc_timeout=100)
+    append_all(producer, chunks(), None, committed.append)
+    assert [index for each in committed for index in each.indexes] == [1, 2, 3]
 
 
-def test_commit_restarts_the_timeout_of_later_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    requests: list[Request] = []
-    deadlines = []
+def test_blocked_output_stops_the_reading(scripted: FakePeers, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(side_effect=time.monotonic)
 
-    def start(_session: ClientSession, request: Request, _now: float) -> None:
-        requests.append(request)
-        if len(requests) == 2:
-            request.deadline = 0
-            requests[0].sink.set_result(1)
-            deadlines.append(request.deadline)
-            request.sink.set_result(2)
+    def block(_: Committed) -> None:
+        wait_for(lambda: len(scripted.log) > 1, "a second commit")
+        count = clock.call_count
+        wait_for(lambda: clock.call_count > count + 200, "the sender to keep waiting")
+        raise BrokenPipeError
 
-    monkeypatch.setattr(ClientSession, "start", start)
-    with Appender([UNREACHABLE], timeout=10) as client:
-        client.append_all([LINES[:1]] * 2, None, lambda _: None)
-    assert 0 < deadlines[0] < math.inf
+    monkeypatch.setattr(BulkProducer, "_now", clock)
+    monkeypatch.setattr(bulk, "SIGNAL_CHECK_INTERVAL_S", 0.001)
+    with pytest.raises(BrokenPipeError):
+        append_all(BulkProducer(scripted.urls, secret=SECRET, in_flight_max=2), itertools.repeat([b"x"]), None, block)
+    assert len(scripted.log) < 10
+
+
+def test_failed_output_reports_the_lines_that_were_sent(
+    scripted: FakePeers, capsys: pytest.CaptureFixture[str]
+) -> None:
+    producer = BulkProducer(scripted.urls, secret=SECRET, in_flight_max=8)
+    with pytest.raises(OSError, match="full"):
+        append_all(producer, [LINES], None, Mock(side_effect=OSError("full")))
+    count = len(scripted.log)
+    assert [entry.data for entry in scripted.log] == LINES[:count]
+    report = f"zmqraft: all lines up to line {count} are committed, and no later line was sent\n"
+    assert capsys.readouterr().err == report
