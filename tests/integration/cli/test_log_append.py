@@ -169,6 +169,7 @@ def test_blocked_output_stops_the_reading(scripted: FakePeers, monkeypatch: pyte
         wait_for(lambda: clock.call_count > count + 200, "the sender to keep waiting")
         raise BrokenPipeError
 
+    monkeypatch.setattr(bulk, "_SLACK_COUNT", 0)
     monkeypatch.setattr(BulkProducer, "_now", clock)
     monkeypatch.setattr(bulk, "SIGNAL_CHECK_INTERVAL_S", 0.001)
     with pytest.raises(BrokenPipeError):
