@@ -48,6 +48,7 @@ tests=(
   # The commit loop on real sockets: as a leader and a follower, with keys, with full links, and with objects.
   tests/fuzz/test_commit_loop_sockets.py tests/integration/server/test_{commit_loop,auth,backpressure,conversations}.py
   tests/integration/replicated/recipes/test_key_value.py
+  tests/integration/server/test_{direct_updates,direct_tasks,random_calls}.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1
 # pydantic, which the tests of the codec use, never frees a few tables.

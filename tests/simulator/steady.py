@@ -15,6 +15,7 @@ from simulator.peer import SimulatedPeer
 from simulator.thresholds import shrunk
 from zmqraft import constants
 from zmqraft.protocol import Protocols
+from zmqraft.protocol.packing import pack_updates
 from zmqraft.protocol.results import pack_queries
 from zmqraft.server.engine.peers.remote_peer import BANDWIDTH_TTL
 
@@ -121,9 +122,9 @@ class SteadyLoad:
         self.cluster.network.send(_CLIENT, leader.id, self._new_update(leader))
 
     def _update_directly(self, leader: SimulatedPeer) -> None:
-        frames = self._new_update(leader)
-        if leader.host.loop is not None:
-            leader.host.loop.inbox.put([constants.LOCAL_IDENTITY, *frames])
+        request_id, _, secret, data = self._new_update(leader)
+        if leader.host.loop is not None and leader.host.loop.inbox is not None:
+            leader.host.loop.inbox.put(request_id, secret, *pack_updates([(request_id, data)]))
 
     def _query(self, leader: SimulatedPeer) -> None:
         id_size = self._random.choice((4, constants.ECHOED_ID_SIZE_MAX))

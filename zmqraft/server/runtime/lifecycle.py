@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -69,6 +70,8 @@ class Lifecycle:
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None
         self._process_id: int | None = None
+        # Has the host in each thread that has passed `host_for_apply`, whose checks cost as much as the rest of a call.
+        self._checked_callers = threading.local()
         #: Whether the peer was told to stop.
         self.is_closing = False
         self._has_loop_ended = False
@@ -140,6 +143,17 @@ class Lifecycle:
                 f"peer {self._id} has no state machine, so apply() has no result, and nothing was sent. Start it with "
                 "one, or use ZmqRaftClient.request_update() to append without a result"
             )
+
+    def host_for_apply(self) -> Host:
+        """Return the `started_host`, or raise an error if the calling thread cannot wait for an update's result."""
+        host: Host | None = getattr(self._checked_callers, "host", None)
+        # A thread cannot become one of the peer's own, but it can begin to run the state machine's event loop.
+        if host is None or host.machine.in_machine_thread() or sys.is_finalizing():
+            host = self.started_host()
+            self.check_has_results()
+            host.local_updates.check_can_wait()
+            self._checked_callers.host = host
+        return host
 
     def _check_not_forked(self) -> None:
         if self._process_id is not None:

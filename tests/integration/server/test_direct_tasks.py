@@ -1,0 +1,212 @@
+"""An ``await apply()`` on the leader skips the session, and its task cannot tell. See also test_direct_updates.py."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S
+from zmqraft import ClosedError, CommandError, LogEntry, OutcomeUnknownError, StateMachineBase
+from zmqraft._accel import EXTENSIONS
+from zmqraft.errors import LocalProtocolError
+from zmqraft.protocol import new_request_id
+from zmqraft.server.host import direct_calls
+from zmqraft.server.runtime.peer import lifecycle_of
+
+pytestmark = [pytest.mark.quick, pytest.mark.skipif(not EXTENSIONS, reason="the direct path needs the commit loop")]
+
+
+class History(StateMachineBase):
+    """Returns the position of each update."""
+
+    def __init__(self) -> None:
+        self.updates: list[bytes] = []
+        self.may_apply = threading.Event()
+        self.may_apply.set()
+
+    def apply(self, entry: LogEntry) -> bytes:
+        assert self.may_apply.wait(WAIT_TIMEOUT_S)
+        if entry.data == b"invalid":
+            raise CommandError(entry.request_id.hex())
+        self.updates.append(entry.data)
+        return b"%d" % len(self.updates)
+
+
+class Unusual(bytes):
+    """Valid data that only the session accepts."""
+
+
+class Leader:
+    def __init__(self, peer: Any, machine: History) -> None:
+        self.peer = peer
+        self.machine = machine
+        self.local = lifecycle_of(peer.peer).local_updates
+        peer._open_applies()
+        self.lane = peer._direct.lane
+        # A slow machine must not look like a stall.
+        peer._direct._progress = peer._direct._progress._replace(stall_s=WAIT_TIMEOUT_S)
+
+    def begin(self, data: Any, **options: Any) -> asyncio.Task[bytes | None]:
+        return asyncio.create_task(self.peer.apply(data, **{"timeout": WAIT_TIMEOUT_S} | options))
+
+
+@contextlib.asynccontextmanager
+async def leader_in(directory: Path) -> AsyncIterator[Leader]:
+    machine = History()
+    peer = zmqraft.asyncio.ZmqRaft.local(machine, directory)
+    await peer.start(timeout=WAIT_TIMEOUT_S)
+    try:
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            yield Leader(peer, machine)
+    finally:
+        machine.may_apply.set()
+        await peer.close()
+
+
+def on_leader(test: Callable[[Leader], Any]) -> Callable[[Path], None]:
+    def run(tmp_path: Path) -> None:
+        async def main() -> None:
+            async with leader_in(tmp_path) as leader:
+                await test(leader)
+
+        asyncio.run(main())
+
+    return run
+
+
+def positions(count: int) -> list[bytes]:
+    return [b"%d" % position for position in range(1, count + 1)]
+
+
+@pytest.fixture(autouse=True)
+def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct_calls, "_PAUSE_S", 0)
+    monkeypatch.setattr(direct_calls, "_LONG_PAUSE_S", 0)
+
+
+@on_leader
+async def test_calls_need_no_session(leader: Leader) -> None:
+    updates = [bytes(size) for size in (1, 16, 300_000, 16_384)] * 5 + [b"small"] * 1100
+    calls = [
+        leader.begin(data, request_id=new_request_id() if at % 7 == 0 else None) for at, data in enumerate(updates)
+    ]
+    assert await asyncio.gather(*calls) == positions(len(updates))
+    with pytest.raises(CommandError) as caught:
+        await leader.peer.apply(b"invalid")
+    assert caught.value.request_id == bytes.fromhex(str(caught.value))
+    assert leader.machine.updates == updates
+    assert leader.local.direct_count == len(updates) + 1
+
+
+@on_leader
+async def test_calls_keep_their_order_between_the_lane_and_the_session(leader: Leader) -> None:
+    calls = []
+    for number in range(60):
+        calls.append(leader.begin((Unusual if number % 10 == 3 else bytes)(b"%d" % number)))
+        for _ in range(number % 4):
+            await asyncio.sleep(0)
+    assert await asyncio.gather(*calls) == positions(60)
+
+
+@on_leader
+async def test_lane_opens_while_the_session_is_busy(leader: Leader) -> None:
+    leader.machine.may_apply.clear()
+    first = leader.begin(Unusual(b"first"))
+    while not leader.peer._client.session.has_updates:
+        await asyncio.sleep(0)
+    second = leader.begin(b"second")
+    await asyncio.sleep(0)
+    assert leader.lane.is_held
+    leader.machine.may_apply.set()
+    assert await asyncio.gather(first, second) == positions(2)
+    assert leader.local.direct_count == 1
+
+
+@on_leader
+async def test_calls_beyond_the_limit_wait_in_order(leader: Leader) -> None:
+    count = leader.peer._client.requester.options.in_flight_max + 10
+    assert await asyncio.gather(*(leader.begin(b"update") for _ in range(count))) == positions(count)
+    assert leader.peer._client.requester.limit.count == 0
+
+
+@on_leader
+async def test_invalid_arguments_fail_only_their_own_call(leader: Leader) -> None:
+    calls = [leader.begin(b"valid"), leader.begin(b""), leader.begin("text"), leader.begin(b"id", request_id=b"short")]
+    result, *errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert result == b"1"
+    assert [type(error) for error in errors] == [LocalProtocolError] * 3
+
+
+@on_leader
+async def test_call_that_is_cancelled_before_it_is_sent_has_no_effect(leader: Leader) -> None:
+    calls = [leader.begin(data) for data in (b"first", b"cancelled", b"last")]
+    asyncio.get_running_loop().call_soon(calls[1].cancel, "a reason")
+    assert [await calls[0], await calls[2]] == positions(2)
+    with pytest.raises(asyncio.CancelledError, match="a reason"):
+        await calls[1]
+    assert leader.machine.updates == [b"first", b"last"]
+
+
+@on_leader
+async def test_cancellation_takes_one_pass_of_the_loop(leader: Leader) -> None:
+    leader.machine.may_apply.clear()
+    call = leader.begin(b"update")
+    await asyncio.sleep(0)
+    call.cancel()
+    await asyncio.sleep(0)
+    assert call.cancelled()
+
+
+@on_leader
+async def test_timeout_has_the_id_that_makes_a_retry_safe(leader: Leader) -> None:
+    while not leader.peer._client.session.ready:  # It connects although no call has needed it.
+        await asyncio.sleep(0.001)
+    leader.machine.may_apply.clear()
+    patient = leader.begin(b"patient", timeout=None)
+    with pytest.raises(OutcomeUnknownError) as caught:
+        await leader.begin(b"hasty", timeout=0.01)
+    assert caught.value.problem is None
+    leader.machine.may_apply.set()
+    assert [await patient, await leader.peer.apply(b"hasty", request_id=caught.value.request_id)] == positions(2)
+
+
+@on_leader
+async def test_close_leaves_the_outcome_open(leader: Leader) -> None:
+    leader.machine.may_apply.clear()
+    call = leader.begin(b"update")
+    await asyncio.sleep(0)
+    leader.local.close()
+    with pytest.raises(ClosedError, match="may or may not have been committed"):
+        await call
+
+
+@on_leader
+async def test_task_keeps_its_context_and_the_lane_keeps_nothing(leader: Leader) -> None:
+    class Value:
+        pass
+
+    variable: contextvars.ContextVar[Value] = contextvars.ContextVar("variable")
+
+    async def call(value: Value) -> bool:
+        variable.set(value)
+        await leader.peer.apply(b"update")
+        return variable.get() is value
+
+    await leader.peer.apply(b"sets the timer")
+    values = [Value() for _ in range(3)]
+    references = [*map(weakref.ref, values)]
+    assert await asyncio.gather(*map(call, values)) == [True] * 3
+    del values
+    await leader.peer.apply(b"later")
+    gc.collect()
+    assert [reference() for reference in references] == [None] * 3
