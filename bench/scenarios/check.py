@@ -127,7 +127,7 @@ def check_counts(directory: Path) -> list[str]:
         ("copies of a large update while it is packed", 1.1, copies_per_packed_update()),
         ("built-in calls per request id of a batch", 0.1, c_calls_per_request_id()),
         ("subscriber's Python calls per broadcast", 130, calls_per_broadcast(directory)),
-        ("leader's Python calls per apply() of 16 threads", 80, calls_per_threaded_apply(directory)),
+        ("leader's Python calls per apply() of 16 threads", 20, calls_per_threaded_apply(directory)),
         ("commands per job in a backlog", 1.1, commands_per_job(directory)),
         ("applier's batches per put", 0.4, batches_per_put(directory)),
         ("fraction of a follower's writes with a delayed commit notice", 0.25, delayed_follower_writes(directory)),

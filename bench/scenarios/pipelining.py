@@ -69,9 +69,11 @@ def _run_threads(connection: Connection, member: Member) -> None:
 
 
 def _thread_rates(cluster: Embedded, seconds: float, threads: int) -> list[float]:
-    """Return the calls per second on the leader, on the leader with pauses, and on a client."""
+    """Return the calls per second on the leader, on the leader with pauses, on a follower, and on a client."""
     leader = cluster.servers[cluster.leader()]
+    follower = next(server for server in cluster.servers if server is not leader)
     rates = [leader.request((seconds, threads, pause_max_s)) for pause_max_s in (0, _PAUSE_MAX_S)]
+    rates.append(follower.request((seconds, threads, 0)))
     with cluster.blocking_client() as client:
         return [*rates, calls_per_s_of_threads(lambda key: client.apply(f"{key}={VALUE}".encode()), seconds, threads)]
 
@@ -83,7 +85,7 @@ def _threads_table(directory: Path, rounds: int, seconds: float) -> str:
     for count in THREAD_COUNTS:
         columns = zip(*(sample[count] for sample in samples), strict=True)
         rows.append([f"{count}", *(f"{median(rates):,.0f}" for rates in columns)])
-    return markdown_table(["threads", "calls/s on the leader", "with pauses", "on a client"], rows)
+    return markdown_table(["threads", "calls/s on the leader", "with pauses", "on a follower", "on a client"], rows)
 
 
 def _steps_table(directory: Path, rounds: int, seconds: float) -> str:
