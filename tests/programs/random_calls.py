@@ -33,6 +33,7 @@ PATIENT_S = 50
 RANDOM = random.Random(SEED)
 NUMBERS = itertools.count()
 CALLS = []
+RETRIED = {}
 COUNTS = collections.Counter()
 
 
@@ -85,10 +86,12 @@ def new_call(caller):
     elif chance < 0.05:
         call.request_id = new_request_id()
     elif chance < 0.0503:
-        earlier = [each for each in CALLS[-200:] if each.request_id and each.position]
+        earlier = [each for each in CALLS[-200:] if each.request_id and each.position and each.caller]
         if earlier:
             original = RANDOM.choice(earlier)
-            call = Call(None, RANDOM.choice([original.data, b"reused " + call.data]), original.request_id)
+            # Two pending calls with one id and different data could both be refused.
+            if RETRIED.setdefault(original.request_id, call) is call:
+                call = Call(None, RANDOM.choice([original.data, b"reused " + call.data]), original.request_id)
     CALLS.append(call)
     return call
 

@@ -56,6 +56,11 @@ class Leader:
         # A slow machine must not look like a stall.
         peer._direct._progress = peer._direct._progress._replace(stall_s=WAIT_TIMEOUT_S)
 
+    async def wait_for_direct_count(self, count: int) -> None:
+        """The applier counts the calls only after it has woken their tasks."""
+        while self.local.direct_count != count:
+            await asyncio.sleep(0.001)
+
     def begin(self, data: Any, **options: Any) -> asyncio.Task[bytes | None]:
         return asyncio.create_task(self.peer.apply(data, **{"timeout": WAIT_TIMEOUT_S} | options))
 
@@ -105,7 +110,7 @@ async def test_calls_need_no_session(leader: Leader) -> None:
         await leader.peer.apply(b"invalid")
     assert caught.value.request_id == bytes.fromhex(str(caught.value))
     assert leader.machine.updates == updates
-    assert leader.local.direct_count == len(updates) + 1
+    await leader.wait_for_direct_count(len(updates) + 1)
 
 
 @on_leader
@@ -129,7 +134,7 @@ async def test_lane_opens_while_the_session_is_busy(leader: Leader) -> None:
     assert leader.lane.is_held
     leader.machine.may_apply.set()
     assert await asyncio.gather(first, second) == positions(2)
-    assert leader.local.direct_count == 1
+    await leader.wait_for_direct_count(1)
 
 
 @on_leader
