@@ -1,6 +1,6 @@
 """Metrics, health checks and a dashboard for a peer.
 
-Mount them with ``app.mount("/raft", monitor(peer))``. Requires ``pip install 'zmqraft[monitor]'``.
+Mount them with ``app.mount("/raft", monitor(peer))``. Requires the package's ``monitor`` extra.
 """
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ def test_warns_once_about_implicit_fallback(tmp_path: Path, is_explicit: bool) -
     done = run_python(WITHOUT + peers, tmp_path, **environment)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("zmqraft is running in pure Python, which is much slower") == (0 if is_explicit else 1)
-    assert ("--no-binary zmqraft" in done.stderr) != is_explicit
+    assert ("pip install --force-reinstall --no-deps ./" in done.stderr) != is_explicit
 
 
 @pytest.mark.slow

@@ -41,7 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         except ModuleNotFoundError as error:
             if error.name != "click":
                 raise
-            print("zmqraft: click is not installed; run: pip install 'zmqraft[cli]'", file=sys.stderr)
+            print(
+                "zmqraft: click is not installed; in a checkout of zmqraft, run: pip install '.[cli]'", file=sys.stderr
+            )
             return 2
         from zmqraft._logging import EXIT_WAIT, LOG_QUEUE
 

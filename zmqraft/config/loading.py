@@ -258,7 +258,7 @@ def _import_parser(module: str, file_format: str) -> ModuleType:
         return importlib.import_module(module)
     except ModuleNotFoundError:
         raise ConfigurationError(
-            f"the {file_format} parser is not installed; run: pip install 'zmqraft[cli]'"
+            f"the {file_format} parser is not installed; in a checkout of zmqraft, run: pip install '.[cli]'"
         ) from None
 
 

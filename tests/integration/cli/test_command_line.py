@@ -85,7 +85,7 @@ def test_missing_click_suggests_extra(tmp_path: Path) -> None:
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, env={"PYTHONPATH": package}, check=False, cwd=tmp_path
     )
-    assert_fails_in_one_line(result, "pip install 'zmqraft[cli]'")
+    assert_fails_in_one_line(result, "pip install '.[cli]'")
     assert result.returncode == 2
 
 

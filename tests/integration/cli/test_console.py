@@ -128,7 +128,7 @@ def test_missing_prompt_toolkit_suggests_extra(
     monkeypatch.setitem(sys.modules, "prompt_toolkit", None)
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
     assert main(["console"]) == 1
-    assert "pip install 'zmqraft[console]'" in capsys.readouterr().err
+    assert "pip install '.[console]'" in capsys.readouterr().err
 
 
 def test_interrupt_ends_piped_commands() -> None:

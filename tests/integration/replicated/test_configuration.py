@@ -121,7 +121,7 @@ def test_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mo
     config = init(tmp_path)
     monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.delitem(sys.modules, "zmqraft.server.monitor.server", raising=False)
-    with pytest.raises(ConfigurationError, match=rf"pip install 'zmqraft\[{extra}\]'"):
+    with pytest.raises(ConfigurationError, match=rf"pip install '\.\[{extra}\]'"):
         Peer.from_config(config, [], id="a", www="http://127.0.0.1:8050")
 
 

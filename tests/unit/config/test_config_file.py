@@ -163,5 +163,5 @@ def test_missing_parser_error_suggests_install(
         raise ModuleNotFoundError(module)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    with pytest.raises(ConfigurationError, match=rf"{library} parser is not installed.*pip install 'zmqraft\[cli\]'"):
+    with pytest.raises(ConfigurationError, match=rf"{library} parser is not installed.*pip install '\.\[cli\]'"):
         read_config_file(write_file(tmp_path, name, ""))

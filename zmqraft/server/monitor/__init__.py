@@ -27,6 +27,7 @@ def web_monitor(
         from zmqraft.server.monitor.server import serving
     except ModuleNotFoundError as error:
         raise ConfigurationError(
-            f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or run without it"
+            f"the web monitor needs the package {error.name}. Turn the monitor off, or in a checkout of zmqraft, run: "
+            "pip install '.[monitor]'"
         ) from error
     return serving(settings, get_source)
