@@ -46,8 +46,8 @@ def expand_path(path: str | PurePath) -> Path:
 def data_path(path: str | PurePath, base: Path = Path()) -> Path:
     """Return the absolute path of a peer's data, with ``~`` expanded. A relative path starts at ``base``.
 
-    zmq-raft and the early build of 0.2.0 take ``~`` for the name of a directory. Peers that overlooked their data there
-    would create an empty cluster, or return to older data in the home directory.
+    Data may be in a directory named ``~``, where zmq-raft puts it. Peers that overlooked their data there would create
+    an empty cluster, or return to older data in the home directory.
 
     Raises:
         ConfigurationError: The path also exists with a literal ``~``, or the home directory is unknown.
@@ -58,7 +58,7 @@ def data_path(path: str | PurePath, base: Path = Path()) -> Path:
     expanded = expand_path(path).absolute()
     if os.path.lexists(literal) and os.path.realpath(literal) != os.path.realpath(expanded):
         raise ConfigurationError(
-            f"{path} means {expanded}, but {literal} exists, where earlier versions stored the data. To keep that "
-            f"data, write ./{path} or its full path. Otherwise, write {expanded}"
+            f"{path} means {expanded}, but {literal} exists, and may have the peer's data. To keep that data, write "
+            f"./{path} or its full path. Otherwise, write {expanded}"
         )
     return expanded

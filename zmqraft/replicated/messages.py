@@ -528,7 +528,7 @@ _ERROR_NAMES: Final[dict[type[errors.ZmqRaftError], str]] = {
     errors.SchemaError: "SchemaError",
     VersionMismatchError: "VersionMismatchError",
 }
-#: A `ResultDecodeError` is sent as a `DecodeError`, as the early build of 0.2.0 expects, with this further item.
+#: A `ResultDecodeError` is sent as a `DecodeError` with this further item, because a new error name needs a new format.
 _COMMITTED: Final = "committed"
 
 

@@ -227,7 +227,7 @@ class ObjectsStatus(Record):
     )
     evicted_timers: int = field(
         "evictedTimers",
-        "Number of failed timers that the early build of 0.2.0 has deleted. Later builds keep all.",
+        "Number of failed timers that the state records as evicted. This version evicts none.",
         Metric(COUNTER, "timers_evicted"),
     )
     timer_errors: list[TimerError] = field(
