@@ -34,7 +34,7 @@ def _row(
     label: str, form: str, compiled: Sequence[float], pure: Sequence[float], *, is_rate: bool = False
 ) -> list[str]:
     speedup = ratio(compiled, pure, digits=1) if is_rate else ratio(pure, compiled, digits=1)
-    return [label, form.format(median(compiled)), form.format(median(pure)), speedup]
+    return [label, form.format(median(pure)), speedup]
 
 
 def _operation_rows(rounds: int) -> Iterator[list[str]]:
@@ -64,7 +64,7 @@ def builds(directory: Path, rounds: int, seconds: float, docs: bool) -> None:
         raise BenchError("this needs the compiled modules")
     environment = machine.describe(directory, rounds)
     rows = [*_operation_rows(rounds), *_cluster_rows(directory, rounds, seconds)]
-    table = markdown_table(["operation", "compiled", "pure Python", "speedup (range)"], rows)
+    table = markdown_table(["operation", "pure Python", "speedup if compiled (range)"], rows)
     text = f"{table}\n\n{environment}"
     print(text)
     if docs:
