@@ -14,9 +14,8 @@ from contextlib import closing, suppress
 from itertools import islice
 from typing import Literal, NamedTuple, TypeGuard
 
-from sqlite_machine import SqliteMachine
-
 from zmqraft import CommandError, LogEntry, ZmqRaftClient
+from zmqraft.contrib.sqlite import SqliteMachine
 from zmqraft.errors import ResultForgottenError
 
 # A full page of the largest events must fit into a result, which has at most 8 MiB.
@@ -82,16 +81,14 @@ def parse_array(data: bytes) -> list[object]:
 
 
 class EventStore(SqliteMachine):
-    def set_up(self) -> None:
-        super().set_up()
-        self.writer.executescript(SCHEMA)
+    schema = SCHEMA
 
     def apply(self, entry: LogEntry) -> bytes:
         appends = [parse_append(item) for item in parse_array(entry.data)]  # all of them, before any change
         return json.dumps([self.decide(append, entry.term) for append in appends]).encode()
 
     def decide(self, append: Append, term: int) -> Outcome:
-        execute = self.writer.execute
+        execute = self.db.execute
         sql = "SELECT coalesce(max(version), 0) FROM events WHERE stream = ?"
         (version,) = execute(sql, [append.stream]).fetchone()
         digest = hashlib.sha256(json.dumps(append).encode()).digest()
@@ -109,7 +106,7 @@ class EventStore(SqliteMachine):
         return outcome
 
     def query(self, data: bytes) -> bytes:
-        execute = self.writer.execute
+        execute = self.db.execute
         match parse_array(data):
             case ["stream", str(stream), int(version)]:
                 sql = "SELECT * FROM events WHERE stream = ? AND version > ? ORDER BY version LIMIT ?"

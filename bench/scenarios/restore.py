@@ -85,8 +85,7 @@ def restore(directory: Path, events: int, rounds: int, docs: bool) -> None:
     Both are in the page cache.
     """
     environment = machine.describe(directory, rounds)
-    for name in ("event_store.py", "sqlite_machine.py"):
-        shutil.copy(CHECKOUT / "examples" / name, directory)
+    shutil.copy(CHECKOUT / "examples" / "event_store.py", directory)
     data = {"path": str(directory / "data"), "appendIdToPath": True, "compact": {"afterBytes": None}}
     config = write_config(directory, [{"id": each, "url": free_url()} for each in _IDS], data=data)
     log_backup = directory / "log.backup"

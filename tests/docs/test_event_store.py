@@ -25,7 +25,6 @@ from zmqraft.protocol import new_request_id
 from zmqraft.testing import LocalCluster, check_state_machine
 
 ROOT = Path(__file__).parents[2]
-FILES = [ROOT / "examples" / name for name in ("event_store.py", "sqlite_machine.py")]
 
 with mock.patch.object(sys, "path", [str(ROOT / "examples"), *sys.path]):
     store: Any = importlib.import_module("event_store")
@@ -144,8 +143,7 @@ def test_guide(tmp_path: Path) -> None:
     (history,) = code_of(guide, "json")
     outcomes, balances = code_of(guide, "text")
     (tmp_path / "history.jsonl").write_text(history)
-    for file in FILES:
-        shutil.copy(file, tmp_path)
+    shutil.copy(store.__file__, tmp_path)
     config = tmp_path / "cluster/cluster.yaml"
     data = tmp_path / "cluster/data"
     peers: dict[str, Process] = {}

@@ -140,6 +140,16 @@ def test_word_counter_variants() -> None:
         assert client.request_message(b"version") == [b"2.1"]
 
 
+def test_sqlite_machine() -> None:
+    (block,) = [block for block in blocks("log-layer") if "class Seats" in block]
+    seats = run(block)["Seats"]
+    results = check_state_machine(lambda settings: seats(settings), [b"1A 1B", b"1C 1B", b"1C"])
+    assert results == [b"booked", b"taken", b"booked"]
+    for expected in (b"booked", b"taken"):
+        with zmqraft.ZmqRaft.local(seats, "data") as peer:
+            assert peer.apply(b"1A", timeout=WAIT_TIMEOUT_S) == expected
+
+
 def test_storing_outcomes() -> None:
     (block,) = [block for block in blocks("log-layer") if "INTO outcomes" in block]
     names = run(block)

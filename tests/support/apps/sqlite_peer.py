@@ -76,7 +76,7 @@ class Database(example.Database):
                 yield chunk
                 reach("restore: reading")
 
-        super().restore(mock.Mock(chunks=chunks))
+        super().restore(mock.Mock(index=snapshot.index, chunks=chunks))
 
 
 def main(config: str, me: str) -> None:
