@@ -54,7 +54,9 @@ def test_aiosqlite_keeps_its_balance(tmp_path: Path) -> None:
         assert cluster.deposit(100) == {400}
         for peer_id in cluster.running:
             cluster.admin("snapshot", peer_id)
-        cluster.start("3")
+        # The leader may still have the last deposit in its send queue, and then peer 3 would need no snapshot.
+        cluster.stop()
+        cluster.start()
         assert cluster.deposit(100) == {500}
         assert cluster.wait_applied(1)["3"].snapshot_size > 0
         cluster.kill("3")
@@ -68,8 +70,8 @@ def test_aiosqlite_keeps_its_balance(tmp_path: Path) -> None:
         cluster.admin("restore", tmp_path / "backup", "1")
         outdated = Path(shutil.copy(tmp_path / "old/1/account.db", cluster.data("1")))
         refused = cluster.launch("1")
-        wait_for(lambda: refused.poll() is not None, "the refusal")
-        assert "has already applied entries" in repr(refused)
+        assert refused.finish() != 0
+        assert refused.has_logged("has already applied entries"), refused
         outdated.unlink()
         cluster.start()
         assert cluster.deposit(100) == {700}
