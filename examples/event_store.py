@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import islice
-from typing import Literal, NamedTuple, TypeGuard
+from typing import Any, Literal, NamedTuple
 
 from zmqraft import CommandError, LogEntry, ZmqRaftClient
 from zmqraft.contrib.sqlite import SqliteMachine
@@ -57,18 +57,23 @@ class Event(NamedTuple):
 # --- the state machine ------------------------------------------------------------------------------------------------
 
 
-def are_texts(values: list[object]) -> TypeGuard[list[str]]:
+def are_texts(values: list[Any]) -> bool:
     """JSON can encode lone surrogates, for which SQLite would raise an exception, and so stop every peer."""
-    return all(isinstance(value, str) and value.encode(errors="replace").decode() == value for value in values)
+    try:
+        "".join(values).encode()
+    except (TypeError, UnicodeEncodeError):
+        return False
+    return True
 
 
 def parse_append(item: object) -> Append:
     match item:
-        case [str(id), str(stream), int(version), [*events]] if (
-            events and are_texts(events) and are_texts([id, stream])
-        ):
-            if any(len(json.dumps([stream, event])) > EVENT_SIZE_MAX for event in events):
-                raise CommandError(f"an event of the append {id!r} exceeds {EVENT_SIZE_MAX} bytes of JSON")
+        case [id, stream, int(version), list(events)] if events and are_texts([id, stream, *events]):
+            for event in events:
+                # Encoding is slow, and a character takes at most 12 bytes of JSON.
+                is_short = len(stream) + len(event) < EVENT_SIZE_MAX // 16
+                if not is_short and len(json.dumps([stream, event])) > EVENT_SIZE_MAX:
+                    raise CommandError(f"an event of the append {id!r} exceeds {EVENT_SIZE_MAX} bytes of JSON")
             return Append(id, stream, version, events)
     raise CommandError("expected an append: [id, stream, expected version, [event, ...]]")
 

@@ -66,7 +66,7 @@ def test_decisions_are_deterministic(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_invalid_updates_change_nothing(cluster: LocalCluster) -> None:
     client = cluster.client()
     (valid,) = deposits(1)
-    events = [[], "1", [1], ["\ud800"], ["x" * store.EVENT_SIZE_MAX]]
+    events = [[], "1", [1], ["\ud800"], ["x" * store.EVENT_SIZE_MAX], ["😀" * (store.EVENT_SIZE_MAX // 12)]]
     appends = [1, [], valid._replace(id="\ud800"), *(valid._replace(events=each) for each in events)]
     for update in (b"\xff", b"1", b"[" * 100_000, *(encode(valid, each) for each in appends)):
         with pytest.raises(CommandError):
