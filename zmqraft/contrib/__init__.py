@@ -1,1 +1,1 @@
-"""Backends for other packages. Most need an extra, such as ``zmqraft[django]``, so none is imported here."""
+"""Backends for other packages. Most need an extra, such as ``django``, so none is imported here."""
