@@ -105,7 +105,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[LaggingCluster]:
         process.close()
 
 
-@pytest.mark.quick("observer")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: LaggingCluster, kind: str) -> None:
     cluster.set_link(2 * WRITE_RATE)

@@ -38,7 +38,7 @@ def test_free_space_follows_the_files() -> None:
     assert disk.free_space("/") == (100, 100)
 
 
-@pytest.mark.quick("5", "9", "12", "18", "31", "40")
+@pytest.mark.quick("5")
 @pytest.mark.parametrize("number", [1, 5, 9, 12, 18, 24, 27, 31, 40, 41, 44])
 def test_seed_passes(number: int) -> None:
     result = run_seed(number, workload=DISKS)
@@ -51,6 +51,7 @@ def test_disks_fill_equally_while_snapshots_wait() -> None:
     assert run_seed(367297871, workload=DISKS).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [StateInMemory, Objects])
 @pytest.mark.parametrize("story", ["leader dies", "disks fill"])
 def test_plan_replays_without_the_commit_loop(kind: type[Service], story: str) -> None:
@@ -58,7 +59,7 @@ def test_plan_replays_without_the_commit_loop(kind: type[Service], story: str) -
     assert run_plan(1, plan).trace_hash == run_plan(1, plan, workload=replace(DISKS, uses_commit_loop=False)).trace_hash
 
 
-@pytest.mark.quick("plain log")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan",
     [LONG_OUTAGE, Plan(StateInMemory, "cold start", Setup(kept_mib=1024, state_mib=1), before=1.9, missed=1.08)],
@@ -70,6 +71,7 @@ def test_finds_a_disk_with_room_for_only_one_log(monkeypatch: pytest.MonkeyPatch
     assert run_plan(1, plan).violation == "disk full"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [PlainLog, StateInMemory])
 def test_finds_peers_that_forget_who_runs_zmqraft(monkeypatch: pytest.MonkeyPatch, kind: type[Service]) -> None:
     plan = Plan(kind, "dead member", Setup(kept_mib=64), before=0, missed=0)
@@ -172,6 +174,7 @@ def test_remedy_for_a_follower_that_has_filled_its_disk(monkeypatch: pytest.Monk
         story.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "value"),
     [

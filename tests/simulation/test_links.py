@@ -82,7 +82,7 @@ def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round
     assert 2 * size < cluster.network.sent_sizes[leader.id] < 2.1 * size
 
 
-@pytest.mark.quick("wiped-snapshot")
+@pytest.mark.slow
 @pytest.mark.parametrize("compacts", [False, True], ids=["entry", "snapshot"])
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["restarted", "wiped"])
 def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
@@ -123,6 +123,7 @@ def read_log(cluster: BlobCluster, leader: SimulatedPeer) -> int:
     return sum(item_size(*call.args) for call in sink.put.call_args_list)
 
 
+@pytest.mark.quick("subscriber-snapshot-12")
 @pytest.mark.parametrize(
     ("reader", "source", "round_trips_max"),
     [
@@ -154,6 +155,7 @@ def test_round_trips_of_transfer(reader: str, source: str, round_trips_max: int)
     assert (cluster.now - started_at) / round_trip <= round_trips_max
 
 
+@pytest.mark.slow
 def test_backup_and_join_finish_at_two_megabits() -> None:
     size = 2_000_000
     cluster = BlobCluster(round_trip=0.07)
@@ -169,7 +171,7 @@ def test_backup_and_join_finish_at_two_megabits() -> None:
     assert cluster.network.sent_sizes[leader.id] < 2.2 * size
 
 
-@pytest.mark.quick("0.07-0")
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trip", "seed"), [(0.07, 0), (0.15, 1), (0.4, 2)])
 def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: int) -> None:
     cluster = BlobCluster(seed=seed, round_trip=round_trip)

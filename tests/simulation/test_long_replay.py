@@ -81,6 +81,7 @@ def test_plain_log_skips_its_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(replay(restarted(NoStateMachine), monkeypatch)) == 0
 
 
+@pytest.mark.quick("truncation-loop")
 @pytest.mark.parametrize("uses_commit_loop", [False, True], ids=["engine", "loop"])
 @pytest.mark.parametrize("by_snapshot", [False, True], ids=["truncation", "snapshot"])
 def test_plain_log_applies_entries_that_replace_lost_ones(by_snapshot: bool, uses_commit_loop: bool) -> None:

@@ -122,11 +122,13 @@ def test_status_lists_data_that_newer_code_has_added() -> None:
         assert old.host.status()["objects"]["orphans"] == ["field Account.transfer_count in Bank"]
 
 
+@pytest.mark.slow
 def test_observer_drops_history_that_recovery_discards() -> None:
     """After the one lost entry, the survivor's log continues with Raft's own entries, which any state accepts."""
     outlive_recovery("observer")
 
 
+@pytest.mark.quick("standby")
 @pytest.mark.parametrize("kind", ["standby", "client"])
 def test_switches_to_recovered_cluster_with_majority(kind: str) -> None:
     outlive_recovery(kind)
@@ -227,6 +229,7 @@ def test_repair_waits_for_the_log_before_it_compacts(monkeypatch: pytest.MonkeyP
     cluster.run_until(lambda: follower.log.snapshot.index >= index, 20.0)
 
 
+@pytest.mark.slow
 def test_leadership_reaches_the_only_healthy_replica() -> None:
     """A leader with a failed replica tries each member in turn, so two such members cannot keep the leadership."""
     scenario = Scenario("client")
@@ -309,6 +312,7 @@ def test_idle_worker_with_stalled_replica_uses_no_attempt() -> None:
         assert (stalled, healthy) == ([], [1])
 
 
+@pytest.mark.slow
 def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery() -> None:
     scenario = Scenario("observer")
     cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
@@ -321,6 +325,7 @@ def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery() -> None:
         assert not any(scenario.history.view.instance("JobQueue").counts().values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs", [False, True])
 def test_outage_does_not_count_toward_timeout_of_job(hangs: bool) -> None:
     scenario = Scenario("client")
@@ -342,6 +347,7 @@ def test_outage_does_not_count_toward_timeout_of_job(hangs: bool) -> None:
         assert (counts()["running"], counts()["dead"]) == (0, hangs)
 
 
+@pytest.mark.quick("5-pauses1")
 @pytest.mark.parametrize(("wait", "pauses"), [(None, [1, 2, 4, 4]), (5, [1, 2])])
 def test_worker_pauses_while_its_job_meets_a_version_mismatch(
     wait: float | None, pauses: list[int], monkeypatch: pytest.MonkeyPatch
@@ -414,6 +420,7 @@ def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None
         assert second.is_held
 
 
+@pytest.mark.quick("before the request")
 @pytest.mark.parametrize("is_queued", [False, True], ids=["before the request", "in the queue"])
 def test_process_whose_replica_stalls_does_not_block_a_lock(is_queued: bool) -> None:
     """The ttl exceeds the call timeout, so retries of the request would keep the lease alive."""
@@ -446,6 +453,7 @@ def test_process_whose_replica_stalls_does_not_block_a_lock(is_queued: bool) -> 
         cluster.run_until(lambda: stalled.is_held, 1.0)
 
 
+@pytest.mark.quick("short attempts")
 @pytest.mark.parametrize(
     ("lag_seconds", "call_timeout", "timeout"),
     [(100.0, 0.5, 0.1), (100.0, 50.0, 0.1), (100.0, 0.5, 0.7), (0.6, 0.5, None)],
@@ -476,6 +484,7 @@ def test_repeated_attempts_of_a_lagging_process_do_not_block_a_lock(
         scenario.cluster.run_until(lambda: lock.is_held, 1.0 if timeout is None else 0.05)
 
 
+@pytest.mark.slow
 def test_lock_is_acquired_despite_a_lag_below_its_timeout() -> None:
     """After a timeout, one attempt pays for the lag twice: for a refresh, and for its request."""
     scenario = Scenario("observer")
@@ -500,6 +509,7 @@ def test_lock_is_acquired_despite_a_lag_below_its_timeout() -> None:
         scenario.cluster.run_until(lambda: any(lock.is_held for lock in locks), 3.0)
 
 
+@pytest.mark.slow
 def test_leadership_settles_although_each_version_has_a_command_of_its_own() -> None:
     cluster = SimulatedCluster(3)
     with contextlib.closing(Applications(cluster, [])) as applications:
@@ -512,6 +522,7 @@ def test_leadership_settles_although_each_version_has_a_command_of_its_own() -> 
             cluster.run(2.0)
 
 
+@pytest.mark.slow
 def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:
     scenario = Scenario("client")
     member, dropped = scenario.leader.machine, scenario.leader.running.dropped

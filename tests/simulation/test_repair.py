@@ -143,6 +143,7 @@ def test_snapshot_needs_no_leader(scenario: Scenario) -> None:
     assert cluster.peers["1"].log.snapshot.index == compacted.log.snapshot.index
 
 
+@pytest.mark.quick("empty-index")
 @pytest.mark.parametrize("offset", [0, 8, 12], ids=["token", "version", "index"])
 @pytest.mark.parametrize("order", ["", "12", "21"], ids=["empty", "newer", "older"])
 def test_damaged_snapshot_needs_no_leader(order: str, offset: int, scenario: Scenario) -> None:
@@ -159,6 +160,7 @@ def test_damaged_snapshot_needs_no_leader(order: str, offset: int, scenario: Sce
     assert cluster.peers["1"].log.snapshot.index == cluster.peers["2"].log.snapshot.index
 
 
+@pytest.mark.quick("donor is gone")
 @pytest.mark.parametrize("event", ["newer snapshot", "donor is gone"])
 def test_interrupted_download_starts_over(monkeypatch: pytest.MonkeyPatch, event: str) -> None:
     monkeypatch.setattr(copies, "COPY_SIZE_MAX", 1)
@@ -188,6 +190,7 @@ def test_interrupted_download_starts_over(monkeypatch: pytest.MonkeyPatch, event
     scenario.update()
 
 
+@pytest.mark.slow
 def test_waits_for_snapshot_that_reaches_the_log(scenario: Scenario) -> None:
     cluster = scenario.cluster
     scenario.compact("2")

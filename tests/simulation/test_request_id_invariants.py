@@ -15,6 +15,7 @@ FAULTS = [Fault("compaction", 2.0, 0.0, 1.0, 1), Fault("disk wipe", 2.5, 0.1, 0.
 SMALL_PAGES = Workload(thresholds={("server.engine.clients.requests", "_SENT_IDS_SIZE_MAX"): 60})
 
 
+@pytest.mark.quick("a cutoff replaces the ids")
 @pytest.mark.parametrize(
     ("violation", "defect"),
     [

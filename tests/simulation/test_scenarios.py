@@ -44,7 +44,7 @@ class Scenario:
         return self.cluster.invariants.logs_are_equal(self.cluster.ids)
 
 
-@pytest.mark.quick("background-3")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("background", [False, True], ids=["inline", "background"])
 def test_acknowledged_updates_survive_cluster_power_cut(size: int, background: bool) -> None:
@@ -174,7 +174,7 @@ def test_full_disk_stops_only_affected_peer(who: str) -> None:
     scenario.cluster.run_until(scenario.all_applied)
 
 
-@pytest.mark.quick("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_entries_in_new_file_survive_power_cut(seed: int) -> None:
     """The name of a new index file is durable before an entry in it is acknowledged.
@@ -277,6 +277,7 @@ def test_power_cut_between_joint_commit_and_final_configuration() -> None:
     assert len(cluster.invariants.committed) == joint_index
 
 
+@pytest.mark.slow
 def test_compaction_preserves_unknown_configuration() -> None:
     """A peer misses a membership change, and installs a snapshot without a configuration.
 

@@ -85,6 +85,7 @@ def check(seed: int, workload: Workload) -> None:
     )
 
 
+@pytest.mark.quick("objects")
 @pytest.mark.parametrize("workload", [Workload(), OBJECTS, PLAIN], ids=["log", "objects", "plain"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
     """Run 4 new seeds. `.ci/run` runs hundreds."""
@@ -180,7 +181,7 @@ def test_undelivered_fault_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "loss" in result.message
 
 
-@pytest.mark.quick("7000002349")
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [7000001082, 7000002349])
 def test_wiped_candidate_may_vote_again(run: int) -> None:
     """In these runs, it loses its disk before any other peer has reached its term."""
@@ -193,16 +194,19 @@ def test_wipe_spares_quorum_of_partly_written_change() -> None:
     assert run_seed(8000002126).violation is None
 
 
+@pytest.mark.slow
 def test_corruption_spares_only_member() -> None:
     """In this run, a cluster of one member is still replaying its log when the fault begins."""
     assert run_seed(41007148, workload=OBJECTS).violation is None
 
 
+@pytest.mark.slow
 def test_standby_worker_finds_cluster_through_its_own_member() -> None:
     """In this run, a standby worker starts while the only peer in its list is down, and that one never returns."""
     assert run_seed(3600003838, workload=OBJECTS).violation is None
 
 
+@pytest.mark.slow
 def test_last_burst_has_time_for_a_small_quota() -> None:
     """In this run, the client's quota lets the leader take only 14 of the last 200 updates after each timeout."""
     check(851815682, Workload())
@@ -221,6 +225,7 @@ def test_shrink_minimizes_fault_plan() -> None:
     assert shrunk.lines
 
 
+@pytest.mark.slow
 def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "entries are applied before they are committed")
     found = first_seed(mutant, range(1, 201))
@@ -387,6 +392,7 @@ def test_slow_link_is_directed_and_ordered() -> None:
     assert arrived == [("1", b"z", 0.0), ("2", b"x", 0.3), ("2", b"y", 0.3)]
 
 
+@pytest.mark.slow
 def test_trace_does_not_depend_on_checkout_path() -> None:
     """The error of a command names its source file, and is sent to the caller."""
     with mock.patch.object(Trace, "note", autospec=True, side_effect=Trace.note) as note:
@@ -409,6 +415,7 @@ def test_power_cut_waits_for_operation() -> None:
     assert faults.undelivered == []
 
 
+@pytest.mark.slow
 def test_recovers_from_zmq_raft_crash(caplog: pytest.LogCaptureFixture) -> None:
     """The crash leaves a partial file header, or entries without data. Recovery removes both."""
     cluster = SimulatedCluster(1, index_file_capacity=4)

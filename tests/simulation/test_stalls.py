@@ -82,6 +82,7 @@ def test_hung_leader_hands_over_to_member_that_has_caught_up(healthy: int, scena
     assert "is stalled" in scenario.leader.running.raft.leader_change_reason
 
 
+@pytest.mark.slow
 def test_leader_hands_over_during_long_replay(scenario: Scenario) -> None:
     """The state machine advances all the time, but an update would have to wait for all the earlier entries."""
     slow, other = scenario.followers
@@ -145,6 +146,7 @@ def test_new_leader_waits_for_the_notices_of_its_followers(monkeypatch: pytest.M
     assert scenario.leader.running.raft.current_term == term
 
 
+@pytest.mark.slow
 def test_hung_leader_does_not_hand_over_to_member_that_is_frozen(scenario: Scenario) -> None:
     frozen, hung = scenario.followers
     frozen.paused_until = scenario.cluster.now + 60
@@ -173,6 +175,7 @@ def test_fails_running_call_before_handover_if_it_is_the_cause(is_cause: bool, s
     assert roles == ["leader"] * is_cause
 
 
+@pytest.mark.quick("0-shutdown")
 @pytest.mark.parametrize("cause", ["shutdown", "disk"])
 @pytest.mark.parametrize("healthy", [0, 1])
 def test_other_transfers_prefer_member_that_has_caught_up(cause: str, healthy: int, scenario: Scenario) -> None:
@@ -188,6 +191,7 @@ def test_other_transfers_prefer_member_that_has_caught_up(cause: str, healthy: i
     assert scenario.election_count == 1
 
 
+@pytest.mark.slow
 def test_leadership_does_not_bounce_between_full_disk_and_stall(scenario: Scenario) -> None:
     scenario.hang(*scenario.followers)
     scenario.update()

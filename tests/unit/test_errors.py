@@ -35,6 +35,7 @@ def test_formats_only_prefix_of_long_value() -> None:
     assert len(text) == 100
 
 
+@pytest.mark.slow
 def test_handles_deep_nesting_and_huge_integers() -> None:
     nested: Any = {}
     for _ in range(100_000):

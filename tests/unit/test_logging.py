@@ -49,6 +49,7 @@ def handler() -> Iterator[BlockedHandler]:
     parent.removeHandler(handler)
 
 
+@pytest.mark.slow
 def test_blocked_handler_does_not_stop_peer(handler: BlockedHandler, tmp_path: Path) -> None:
     peers = {"a": free_url()}
     with Peer("a", peers, kv := KeyValue(), data_dir=tmp_path, secret="s"), Client(peers, secret="s") as client:
@@ -88,7 +89,7 @@ def test_caplog_sees_other_threads_at_once(caplog: pytest.LogCaptureFixture) -> 
     assert seen == ["hello"]
 
 
-@pytest.mark.quick("exit")
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["exit", "os._exit"])
 def test_slow_handler_gets_last_records(tmp_path: Path, ending: str) -> None:
     done = run_process(*PYTHON, program("slow_log_handler"), ending, free_url(), tmp_path, str(WAIT_TIMEOUT_S))
@@ -96,11 +97,13 @@ def test_slow_handler_gets_last_records(tmp_path: Path, ending: str) -> None:
     assert "last words" in done.stderr
 
 
+@pytest.mark.slow
 def test_fork_waits_for_handler() -> None:
     """The child would inherit the locks that the handler holds, such as that of a buffered stream."""
     run_checked(*PYTHON, program("fork_during_logging"), str(WAIT_TIMEOUT_S))
 
 
+@pytest.mark.slow
 def test_multiprocessing_child_keeps_last_records() -> None:
     code = """
 import logging, multiprocessing, time

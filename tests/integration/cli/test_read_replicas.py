@@ -203,7 +203,6 @@ def test_removal_without_a_copy_of_the_authorized_keys(cluster: SteadyCluster, c
     assert b"d keeps access if authorized_keys" in run_command("member", "remove", "d", *options).stderr
 
 
-@pytest.mark.quick
 def test_corrupt_entry_is_repaired_from_the_leader(cluster: SteadyCluster, config: Path, tmp_path: Path) -> None:
     cluster.peers["d"].close()
     damage(tmp_path / "data/d")
@@ -211,7 +210,6 @@ def test_corrupt_entry_is_repaired_from_the_leader(cluster: SteadyCluster, confi
     assert count(d) == b"1"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("compacted_id", ["a", "d"], ids=["entry that the leader has compacted", "snapshot"])
 def test_repair_that_needs_a_snapshot_fails(
     cluster: SteadyCluster, config: Path, tmp_path: Path, compacted_id: str
@@ -320,7 +318,6 @@ def test_recovery_from_a_replica(tmp_path: Path, is_moved: bool) -> None:
         assert count(a) == count(b) == b"2"
 
 
-@pytest.mark.quick
 def test_recovery_from_a_replica_of_objects(config: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Afterward, "a" is a follower whose ``peers`` setting lists only itself."""
     authorize(config)

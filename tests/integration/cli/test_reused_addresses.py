@@ -60,7 +60,6 @@ def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LostMember]:
         yield LostMember(cluster, tmp_path, keys)
 
 
-@pytest.mark.quick("secret")
 def test_peer_with_another_id_does_not_count(lab: LostMember) -> None:
     lab.reuse_address("new", is_alone=False)
     lost_id = lab.lost.id

@@ -341,7 +341,6 @@ def test_data_of_earlier_builds_is_refused_and_untouched(single: EmbeddedCluster
     assert files() == before
 
 
-@pytest.mark.quick
 def test_edited_command_keeps_committed_data(tmp_path: Path) -> None:
     code = """
 class Account(Replicated):

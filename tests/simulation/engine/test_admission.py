@@ -59,6 +59,7 @@ class TestBootstrap:
         cluster.start("1", "2")
         cluster.commit(b"second")
 
+    @pytest.mark.slow
     def test_requires_identical_peer_lists(self) -> None:
         cluster = empty_cluster(5)
         for peer_id in "12":
@@ -348,6 +349,7 @@ class TestJoining:
         restart(wiped)
         assert call(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
 
+    @pytest.mark.quick("True")
     @pytest.mark.parametrize("is_zmq_raft", [False, True])
     def test_waits_for_uncommitted_entries(self, is_zmq_raft: bool) -> None:
         """The leader still counts the acknowledgment from before the wipe."""
@@ -392,6 +394,7 @@ class TestJoining:
         wiped.compact(index)
         assert wiped.log.snapshot.context.peers == [(each, url_of(each)) for each in "123"]
 
+    @pytest.mark.slow
     def test_rejects_change_that_needs_unadmitted_member(self) -> None:
         cluster, (leader, wiped, _) = running()
         wiped.send = lambda actions: None
@@ -602,6 +605,7 @@ class TestOlderData:
         cluster.run(2.0)
         assert f"'{witness.id}' has seen it rejoin" in str(returning.failure)
 
+    @pytest.mark.quick("None")
     @pytest.mark.parametrize("points", [None, [], {"1": [1]}, {"1": [1, -1]}, {"1": ["1", "1"]}])
     def test_vote_with_invalid_points_is_dropped(self, points: object) -> None:
         cluster, (leader, *others) = running()
@@ -634,6 +638,7 @@ class TestOlderData:
         hidden.clear()
         cluster.run_until(lambda: wiped.role == "follower")
 
+    @pytest.mark.slow
     def test_witnesses_respond_again_after_the_leader(self) -> None:
         """One of them may have lost its disk since, and have been readmitted by members that lacked the point."""
         cluster, (leader, wiped, *others) = running(5)
@@ -646,6 +651,7 @@ class TestOlderData:
         hidden.clear()
         cluster.run_until(lambda: wiped.role == "follower")
 
+    @pytest.mark.slow
     def test_witness_in_a_later_term_does_not_count(self) -> None:
         """It has elected a leader that does not know the point."""
         cluster, (leader, wiped, successor, *voters) = running(5)
@@ -665,6 +671,7 @@ class TestOlderData:
         cluster.heal()
         cluster.run_until(lambda: wiped.role == "follower")
 
+    @pytest.mark.slow
     def test_readmitted_member_may_go_back_to_zmq_raft(self) -> None:
         """It responds to no Capabilities, has fallen behind, and is needed for the quorum."""
         cluster, (leader, member, other) = running()
@@ -732,6 +739,7 @@ class TestGrowth:
         cluster.commit(b"second")
         assert cluster.leader().data == [b"first", b"second"]
 
+    @pytest.mark.slow
     def test_retries_truncated_promotion(self) -> None:
         """Otherwise, a new peer whose promotion the next leader has truncated would remain a candidate forever."""
         cluster, peers = running()
@@ -747,6 +755,7 @@ class TestGrowth:
         cluster.heal()
         cluster.run_until(lambda: all(peer.members == "1234" for peer in cluster.alive), 5.0)
 
+    @pytest.mark.slow
     def test_rejected_learner_does_not_block_others(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """4 has the address of a dead member."""
         cluster, (*members, dead) = running()
@@ -761,6 +770,7 @@ class TestGrowth:
         cluster.run(10.0)
         assert cluster.leader().members == "1235"
 
+    @pytest.mark.slow
     def test_peer_list_never_removes_or_adds_absent_peers(self) -> None:
         cluster, peers = running()
         for peer in peers:

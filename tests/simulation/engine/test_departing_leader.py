@@ -8,6 +8,7 @@ from support.virtual.virtual_cluster import VirtualCluster
 from zmqraft.server.engine.leadership_transfer import DepartingLeader
 
 
+@pytest.mark.quick("hands over-0.2-3", "dies-1.2-5")
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize(
     ("fate", "timeouts_max"), [("hands over", 0.2), ("stalls", 1.2), ("dies", 1.2), ("keeps leading", 3.1)]

@@ -37,7 +37,7 @@ def test_single_node_elects_itself_immediately() -> None:
     assert (peer.persistence.current_term, peer.persistence.voted_for) == (5, "1")
 
 
-@pytest.mark.quick("3")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 def test_failover_takes_one_election_timeout(size: int) -> None:
     """Neither the pre-vote nor pending updates may cost another election timeout."""
@@ -62,7 +62,7 @@ class TestEarlyElection:
     def report_down(peer: Peer, peer_id: str, delay: float = 0.0) -> None:
         peer.call_later(delay, lambda: peer.call_soon(lambda: peer.running.peer_down(peer_id, peer.now())))
 
-    @pytest.mark.quick("3-0.008-0.02")
+    @pytest.mark.slow
     @pytest.mark.parametrize(("size", "delay", "skew"), [(3, 0.0005, 0.02), (3, 0.008, 0.02), (5, 0.0005, 0.004)])
     def test_elects_successor_in_one_term(self, size: int, delay: float, skew: float) -> None:
         """The followers notice at different times, and their logs may differ."""
@@ -80,7 +80,7 @@ class TestEarlyElection:
             assert cluster.now - before < skew + 0.02 + 10 * delay, seed
             assert cluster.leader().running.raft.leader_change_reason.endswith("refuses new ones")
 
-    @pytest.mark.quick("3-False")
+    @pytest.mark.slow
     @pytest.mark.parametrize(("size", "zmq_raft"), [(3, False), (5, False), (3, True)])
     def test_flapping_deposes_no_healthy_leader(self, size: int, zmq_raft: bool) -> None:
         """All connections are reset again and again, and a minority is even refused by the leader."""

@@ -300,6 +300,7 @@ def test_bootstraps_after_the_odd_peer_is_restarted() -> None:
     cluster.run_until(lambda: machine(odd).data == [b"a"])
 
 
+@pytest.mark.quick("exclusive")
 @pytest.mark.parametrize("kind", KINDS)
 def test_different_kind_does_not_join(kind: str) -> None:
     cluster = VirtualCluster(2, is_bootstrapped=False)

@@ -190,6 +190,7 @@ class TestCommitNotice:
         assert follower.peer.running.dropped["malformed message"] == 2
 
 
+@pytest.mark.slow
 def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
     """Regression test: with ZMQ_SNDHWM 1, a Capabilities request right after an append was always dropped."""
     # Not a LocalCluster, which would delay the load until all peers have caught up.

@@ -17,7 +17,7 @@ def replace_disk(peer: Peer) -> None:
     peer.cluster.run(5.0)
 
 
-@pytest.mark.quick("0-False", "2-False")
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "compacts"), [(0, False), (2, False), (5, True), (9, False)])
 def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> None:
     """The learner has copied entries that the survivor lacks. The survivor then appends five others."""

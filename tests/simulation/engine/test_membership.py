@@ -54,6 +54,7 @@ def cluster() -> VirtualCluster:
     return with_learners(3)
 
 
+@pytest.mark.quick("add one")
 @pytest.mark.parametrize(
     ("new", "ids"),
     [("4", "1234"), ("45", "12345"), ("", "12"), ("", "1"), ("456", "456"), ("45", "145"), ("45", "1245")],
@@ -521,6 +522,7 @@ class TestUnknownSenders:
         assert (one.failure, one.terms(), one.term) == (None, [1, 1, 1], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", ["1234", "12", "124", "3456"])
 def test_change_during_snapshot_transfer(ids: str) -> None:
     """The peer that gets the snapshot stays a member, is removed, or is the only one that stays."""
@@ -631,7 +633,7 @@ class TestRejoining:
     peer would count its vote as the old member's, and could win without entries that were committed since.
     """
 
-    @pytest.mark.quick("3")
+    @pytest.mark.slow
     @pytest.mark.parametrize("seed", range(6))
     def test_random_removals_and_partitions(self, seed: int) -> None:
         """Repeatedly remove and add peers under random partitions."""
@@ -698,6 +700,7 @@ class TestExpectedMembers:
         cluster.run_until(lambda: cluster.changed(current) is not None)
         check_same(cluster, "12345")
 
+    @pytest.mark.quick("1234")
     @pytest.mark.parametrize("ids", ["1234", "124", "12345"])
     def test_waits_for_admission_even_with_a_quorum(self, ids: str) -> None:
         cluster = with_learners(3, "5")
@@ -800,6 +803,7 @@ class TestFormerMembers:
         assert former.log.last_index >= last_index
         check_same(cluster, "123")
 
+    @pytest.mark.slow
     def test_may_take_long_to_receive_a_snapshot(self) -> None:
         cluster, leader, former = self.with_former_member(knows_removal=False)
         leader.compact(leader.running.last_applied)
@@ -822,6 +826,7 @@ class TestFormerMembers:
         cluster.run_until(lambda: leader.members != members, 60.0)
         assert cluster.now > began_at + 10.0
 
+    @pytest.mark.slow
     def test_that_cannot_catch_up_changes_nothing(self) -> None:
         cluster, leader, former = self.with_former_member(knows_removal=True)
         members = leader.members

@@ -135,6 +135,7 @@ class TestFeeds:
             cluster.commit(data)
             await_data(cluster, replica, data, AT_ONCE)
 
+    @pytest.mark.quick("engine")
     @with_and_without_loop
     def test_constant_writes_are_pushed_in_shared_rounds(self, peer_type: type[Peer]) -> None:
         cluster, leader, _ = following(peer_type=peer_type)
@@ -185,6 +186,7 @@ class TestFeeds:
             assert [response[:2] for response in reader.take()] == [(constants.ENTRIES_NOT_LEADER, leader.id)]
             assert not reader.gets_push()
 
+    @pytest.mark.slow
     def test_feed_expires_unless_it_is_renewed(self) -> None:
         cluster, (leader, *_) = settled()
         renewed = Reader(cluster, leader, b"renewed").follow()
@@ -255,6 +257,7 @@ class TestFollowing:
         assert replica.running.status(cluster.now)["admission"] is None
         assert (status(replica)["lagEntries"], status(replica)["problem"]) == (0, None)
 
+    @pytest.mark.quick("snapshot")
     @pytest.mark.parametrize("is_compacted", [False, True], ids=["entries", "snapshot"])
     def test_restart_downloads_only_what_is_missing(self, is_compacted: bool) -> None:
         cluster, leader, replica = following()
@@ -423,6 +426,7 @@ class TestSlowLinks:
         cluster.run_until(lambda: replica.data == leader.data, 12.0)
         assert not requests(cluster, replica, constants.REQUEST_ENTRIES)
 
+    @pytest.mark.slow
     def test_replica_that_falls_behind_says_so(self) -> None:
         cluster, leader, replica = following()
         self.limit_link(cluster, replica, 10_000)
@@ -505,6 +509,7 @@ class TestMembership:
         cluster.run_until(lambda: replica.role == "follower", 3.0)
         assert warnings_of(replica, caplog) == []
 
+    @pytest.mark.slow
     def test_removed_spare_follows_without_a_false_alarm(self, caplog: pytest.LogCaptureFixture) -> None:
         cluster, _, replica = following()
         cluster.change("1234")
@@ -533,6 +538,7 @@ class TestMembership:
         cluster.run(0.1)
         assert sorted(replica.running.link_urls) == members
 
+    @pytest.mark.slow
     def test_spare_that_knows_no_member_is_found_by_the_leader(self) -> None:
         cluster, replica = with_replaced_members()
         cluster.change("456")
@@ -587,6 +593,7 @@ class TestMembership:
         assert not replica.running.raft.is_admitted
         assert replica.running.status(cluster.now)["admission"] is None
 
+    @pytest.mark.slow
     def test_wiped_former_member_seeks_no_admission(self) -> None:
         """Its copy passes through the configuration that has added it, but its key may no longer poll."""
         cluster, leader, replica = following(peer_msg_data_size=64)

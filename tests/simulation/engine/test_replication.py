@@ -390,6 +390,7 @@ class TestLinks:
         assert sorted(resets) == expected
 
 
+@pytest.mark.slow
 def test_rolled_back_follower_gets_only_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
     """The leader cannot repair it in its term. It logs that once, and sends only heartbeats.
 

@@ -42,7 +42,7 @@ def run_with_load(cluster: VirtualCluster, seconds: float = 2.0) -> None:
         cluster.run(0.1)
 
 
-@pytest.mark.quick("2.0-32400.0", "2.0--32400.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR, 10**8])
 @pytest.mark.parametrize("duration", [2.0, 15.0])
 def test_deduplicates_across_clock_jump(cluster: VirtualCluster, step: float, duration: float, leader: Peer) -> None:
@@ -86,6 +86,7 @@ def test_deduplicates_on_new_leader_after_clock_jump(cluster: VirtualCluster, st
     check_applied_once(cluster, request_id)
 
 
+@pytest.mark.quick("32400.0")
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
 def test_deduplicates_from_installed_snapshot(cluster: VirtualCluster, step: float, leader: Peer) -> None:
     """The snapshot contains the request ids."""
@@ -122,6 +123,7 @@ def test_follower_waits_for_snapshot_with_request_ids(cluster: VirtualCluster, l
     assert (behind.log.find_request(request_id), behind.log.requests_expired_until) == (2, 0)
 
 
+@pytest.mark.quick("-32400.0")
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
 def test_learner_copies_request_ids(cluster: VirtualCluster, step: float) -> None:
     """The new peer reads the snapshot as a client does, so the leader's clock cannot help it."""
@@ -140,6 +142,7 @@ def test_learner_copies_request_ids(cluster: VirtualCluster, step: float) -> Non
     run_with_load(cluster)
 
 
+@pytest.mark.quick("32400.0")
 @pytest.mark.parametrize("step", [9 * HOUR, -9 * HOUR])
 def test_transient_clock_jump_has_no_effect(
     cluster: VirtualCluster, step: float, caplog: pytest.LogCaptureFixture

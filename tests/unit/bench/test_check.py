@@ -61,6 +61,7 @@ def test_streaming_ratios_count_waits(monkeypatch: pytest.MonkeyPatch, tmp_path:
         assert check._streaming_ratios(log) == dict.fromkeys(STREAMING, 0.01)
 
 
+@pytest.mark.slow
 def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def count_calls(*_: object, keys: bool) -> dict[str, dict[str, dict[str, float]]]:
         return {"put": {"leader": {"a": 60, "b": 40}, "follower": {"a": 20, "b": 16 if keys else 15}}}

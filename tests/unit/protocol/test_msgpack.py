@@ -122,6 +122,7 @@ def test_unpack_rejects_non_json_value(data: str) -> None:
         unpack(bytes.fromhex(data))
 
 
+@pytest.mark.slow
 def test_limits_apply_to_pack_and_unpack() -> None:
     assert unpack(pack(nested(DEPTH_MAX))) == nested(DEPTH_MAX)
     most = [0] * (VALUES_MAX - 1)

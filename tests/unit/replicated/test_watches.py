@@ -283,7 +283,7 @@ def test_paged_contents_end_at_one_revision(cluster: WatchedLog) -> None:
     assert cluster.now == 0, "no page waits for a long poll"
 
 
-@pytest.mark.quick("0", "1", "2", "3")
+@pytest.mark.quick("0")
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("run", range(40))
 def test_is_gapless_or_fails(seed: int, run: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -647,6 +647,7 @@ def test_change_does_not_visit_other_watchers(cluster: WatchedLog, monkeypatch: 
     assert search.call_count <= 4
 
 
+@pytest.mark.slow
 def test_index_finds_every_range_of_a_key() -> None:
     keys = [bytes(each) for length in range(4) for each in itertools.product([0, 1, 2, 255], repeat=length)]
     ranges = [(start, stop) for start in keys for stop in [*keys, None]]

@@ -402,6 +402,7 @@ SCENARIOS: dict[str, Scenario] = {
 }
 
 
+@pytest.mark.quick("append one")
 @pytest.mark.parametrize(
     "name",
     ["append one", "truncate within a file", "state update", "snapshot", "finish an installation", "repair a log"],

@@ -101,6 +101,7 @@ def test_log_survives_kill_during_rollover_into_new_directory() -> None:
     check_log(write_below_border, append, append)
 
 
+@pytest.mark.slow
 def test_log_survives_kill_during_snapshot_installation() -> None:
     check_log(write_below_border, replace_log, append)
 

@@ -253,7 +253,7 @@ def test_names_the_defect(machine: Any) -> None:
         check_state_machine(factory, UPDATES, queries=[b""])
 
 
-@pytest.mark.quick("SetOrder")
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Clock, Calendar, Nanoseconds, SetOrder])
 def test_finds_what_is_constant_within_a_process(machine: Any) -> None:
     with pytest.raises(AssertionError, match=r"^in another process: updates\[0\] \(b'tea'\) gave .* order of a set"):

@@ -73,6 +73,7 @@ def test_keeps_keys_for_the_guaranteed_minimum() -> None:
     assert counter.total == 7
 
 
+@pytest.mark.slow
 def test_evicts_in_bounded_steps() -> None:
     leader = Leader(counter := Counter(), idempotency_size=600 * KEY_SIZE)
     fill(leader, counter, 599, interval=0)

@@ -146,7 +146,7 @@ def test_timer_asks_for_a_handover_to_the_member_that_has_its_command() -> None:
 # --- waiting timers ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick("Base", "Unfit")
+@pytest.mark.quick("Base")
 @pytest.mark.parametrize("code", [Base, RenamedParameter, NewParameter, Unfit, App])
 def test_timer_waits_for_code_that_can_run_it(code: type[Base]) -> None:
     # `App` has the command, but lacks the class of its argument.
@@ -222,6 +222,7 @@ def test_retry_does_not_run_a_timer_early() -> None:
     assert not leader.apply(locks_of(leader).retry_timer, leader.apply(app.plan, "record", 1, ["event"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(1100, 1), (20, 2**20)], ids=["many", "large"])
 def test_all_failed_timers_are_kept(count: int, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)  # Only saves time.
@@ -297,7 +298,7 @@ def entries_until(leader: Leader, seconds: float, space: str, length: int) -> li
     return leader.proposals[: lengths.index(length) + 1]
 
 
-@pytest.mark.quick("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("lease_count", [1, 1000])
 def test_ended_leases_delay_no_lock_or_timer(lease_count: int) -> None:
     leader = Leader(kv := KeyValue())
@@ -342,6 +343,7 @@ def test_timer_of_an_ended_lease_fails_like_any_other() -> None:
     assert (app.events, counts(leader)) == (["record"], {"failed": 1})
 
 
+@pytest.mark.slow
 def test_backlog_of_one_object_does_not_delay_another() -> None:
     leader = Leader({"a": (busy := App()), "b": (other := App())})
     leader.apply(busy.plan, "record", 1, [*range(1000)])

@@ -69,6 +69,7 @@ def test_backlog_after_restart(key_length: int) -> None:
         assert (len(kv), kv.items()) == (0, {})
 
 
+@pytest.mark.slow
 def test_expiry_keeps_up_with_batched_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader(kv := KeyValue())
     _, session_id = leader.request(OpenSession(), WRITER)
@@ -94,6 +95,7 @@ def test_expiry_keeps_up_with_batched_writes(monkeypatch: pytest.MonkeyPatch) ->
     assert 400 <= max(proposal.store.space("KeyValue._items").length for proposal in leader.proposals) <= 1000
 
 
+@pytest.mark.slow
 def test_slow_commands_do_not_wait_longer_for_unrelated_timers() -> None:
     class Slow(Replicated):
         @command
@@ -118,6 +120,7 @@ def test_slow_commands_do_not_wait_longer_for_unrelated_timers() -> None:
     assert durations[:50].count(0.3) == 5
 
 
+@pytest.mark.slow
 def test_matches_model(seed: int) -> None:
     leader, random = Leader(kv := KeyValue()), Random(seed)
     model: dict[str, tuple[int, float]] = {}
@@ -216,7 +219,7 @@ class Busy(Replicated):
         self.ticks_before_sweeps += bool(self.keys._items or self.jobs.counts()["delayed"])
 
 
-@pytest.mark.quick("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("was_disk_full", [False, True])
 def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers(was_disk_full: bool) -> None:
     leader = Leader(busy := Busy())

@@ -137,6 +137,7 @@ def test_prefix_deletion_is_atomic_and_bounded(peer: InlinePeer, kv: KeyValue, m
     assert [*kv] == ["a", "c"]
 
 
+@pytest.mark.slow
 def test_behaves_like_dict(peer: InlinePeer, kv: KeyValue, seed: int) -> None:
     random, expected = Random(seed), dict[str, tuple[int, int]]()
     for number in range(500):
@@ -234,6 +235,7 @@ def test_initial_value_has_a_revision() -> None:
     ]
 
 
+@pytest.mark.quick("values larger than a page")
 @pytest.mark.parametrize(
     ("count", "key_length", "value"),
     [(450, 3, "x" * 20_000), (3, 3, "x" * 3_000_000), (150, 60_000, 1), (11, 3, [0] * 100_000), (26, 3, [()] * 10_000)],

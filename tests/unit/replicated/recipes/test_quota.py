@@ -292,6 +292,7 @@ class Broken(Shop):
         raise ValueError("a bug")
 
 
+@pytest.mark.quick("disk-Extended")
 @pytest.mark.parametrize("release", [Extended, Upgraded])
 def test_deletes_and_workers_continue_after_a_deploy(
     peer: InlinePeer, shop: Shop, fill: Callable[[], object], release: type[Shop]
@@ -358,6 +359,7 @@ def test_upgrade_deletes_the_data_that_a_rollback_has_orphaned() -> None:
     assert "Shop.notes" not in FullLeader({"Shop": Cleaned()}, rolled_back).store.spaces
 
 
+@pytest.mark.quick("leader")
 @pytest.mark.parametrize(
     ("shortage", "spare", "sizes"),
     [

@@ -231,7 +231,7 @@ class Trial:
         return any(is_mutable(kind) and len({*map(id, values)}) < len(values) for kind, values in groups)
 
 
-@pytest.mark.quick(*map(str, range(0, min(SEED_COUNT, 2 * len(KINDS)), 4)))
+@pytest.mark.quick("12")
 @pytest.mark.parametrize("seed", range(SEED_COUNT))
 def test_old_code_stores_what_it_would_store_with_the_new_classes(seed: int) -> None:
     trial = Trial(seed)

@@ -112,7 +112,7 @@ def outcome(function: Callable[[Any], object], value: Any) -> object:
         return type(error)
 
 
-@pytest.mark.quick("list1", "dict1", "set1", "deque1", "Box", "Model0", "Parcel")
+@pytest.mark.quick("list1")
 @pytest.mark.parametrize(
     "value", [*examples(), [1, 2], {1, 2}, {"a": [Slotted(1)]}, Parcel(1)], ids=lambda each: type(each).__name__
 )
@@ -128,6 +128,7 @@ def test_read_only_value_gives_same_output(value: Any) -> None:
         assert outcome(function, frozen) == outcome(function, plain), name
 
 
+@pytest.mark.slow
 def test_every_library_accepts_read_only_value() -> None:
     """Otherwise, the comparisons could pass because both sides raise."""
     for function in (JSON | OTHERS).values():
@@ -136,6 +137,7 @@ def test_every_library_accepts_read_only_value() -> None:
     assert orjson.dumps(read([Box(1), Slotted(2)])) == b'[{"content":1,"tags":[]},{"content":2}]'
 
 
+@pytest.mark.quick("dict0")
 @pytest.mark.parametrize(
     "plain", [{}, {"a": Box(1)}, {1: 2}, [], [1, 2], ["ab"], [("a", 1), ("a", 2)]], ids=lambda each: type(each).__name__
 )

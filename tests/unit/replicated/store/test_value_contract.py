@@ -146,6 +146,7 @@ class ValidatedCharge(CardCharge):
 SUBCLASSES = [CardPayment, ValidatedPayment, CardCharge, ValidatedCharge]
 
 
+@pytest.mark.quick("CardPayment")
 @pytest.mark.parametrize("cls", SUBCLASSES)
 def test_pydantic_union_serializes_all_fields_of_a_subclass(cls: Any) -> None:
     base: Any = Payment if issubclass(cls, Payment) else Charge
@@ -157,6 +158,7 @@ def test_pydantic_union_serializes_all_fields_of_a_subclass(cls: Any) -> None:
     assert dumps | {leader.apply(code.run)} == {b'{"amount":10,"fee":2,"tags":[]}'}
 
 
+@pytest.mark.quick("CardPayment")
 @pytest.mark.parametrize("cls", SUBCLASSES)
 def test_subclass_is_read_only_and_its_copies_are_not(cls: Any) -> None:
     payment = read(stored(cls(amount=10, fee=2)), cls).plain
@@ -173,6 +175,7 @@ def test_subclass_is_read_only_and_its_copies_are_not(cls: Any) -> None:
     assert (payment, payment.parts) == (cls(amount=10, fee=2), [10, 2])
 
 
+@pytest.mark.quick("ValidatedPayment")
 @pytest.mark.parametrize("cls", [ValidatedPayment, ValidatedCharge])
 def test_copy_of_a_read_only_subclass_validates_assignments(cls: Any) -> None:
     payment = copy.copy(read(stored(cls(amount=10, fee=2)), cls).plain)
@@ -180,6 +183,7 @@ def test_copy_of_a_read_only_subclass_validates_assignments(cls: Any) -> None:
         payment.fee = "much"
 
 
+@pytest.mark.quick("CardPayment")
 @pytest.mark.parametrize("cls", SUBCLASSES)
 def test_command_cannot_change_a_subclass_in_a_key_value(cls: Any) -> None:
     with pytest.raises(TypeError, match="read-only"):
@@ -214,6 +218,7 @@ def test_subclass_of_a_model_has_its_unknown_fields_in_a_local_read() -> None:
     assert unknown_fields(read(stored(new(amount=10, fee=2)), old).plain) == {"fee": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", SUBCLASSES)
 def test_command_can_store_a_subclass_twice_only_if_it_is_read_only(cls: Any) -> None:
     def spread(self: Any, _: Any) -> None:
@@ -245,6 +250,7 @@ class Rollback:
         return read(run(body, self.store, self.Old), self.New)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_fields_are_matched_by_name_and_missing_one_has_first_default(kind: str) -> None:
     first = make_class("dataclass", "Hold", user=REQUIRED, seat=REQUIRED)
@@ -255,6 +261,7 @@ def test_fields_are_matched_by_name_and_missing_one_has_first_default(kind: str)
     assert code.table[1] == leader.apply(code.run) == third(seat=1, user="ada", price=10)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "tuple"])
 def test_unknown_field_survives_edit_in_place(kind: str) -> None:
     def edit(self: Any, _: Any) -> None:
@@ -265,6 +272,7 @@ def test_unknown_field_survives_edit_in_place(kind: str) -> None:
     assert code.plain == code.table[1] == code.queue[0] == rollback.New(user="bob", paid=True)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_unknown_field_survives_move(kind: str) -> None:
     def move(self: Any, _: Any) -> None:
@@ -277,6 +285,7 @@ def test_unknown_field_survives_move(kind: str) -> None:
     assert code.table[2] == code.table[3] == code.keys["third"] == rollback.New(user="ada", paid=True)
 
 
+@pytest.mark.quick("copy-dataclass", "deepcopy-tuple")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
 def test_unknown_field_survives_copy(kind: str, duplicate: Callable[[Any], Any]) -> None:
@@ -288,6 +297,7 @@ def test_unknown_field_survives_copy(kind: str, duplicate: Callable[[Any], Any])
     assert code.table[2] == code.keys["other"] == rollback.New(user="ada", paid=True)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_unknown_field_survives_replace(kind: str) -> None:
     def edit(self: Any, _: Any) -> None:
@@ -302,6 +312,7 @@ def test_unknown_field_survives_replace(kind: str) -> None:
     assert holds == [rollback.New(user="bob", paid=True)] * 5
 
 
+@pytest.mark.quick("attrs")
 @pytest.mark.parametrize("kind", KINDS)
 def test_unknown_field_survives_replace_within_a_field(kind: str) -> None:
     def edit(self: Any, _: Any) -> None:
@@ -325,6 +336,7 @@ def test_result_has_the_unknown_field_that_replace_has_kept() -> None:
     assert call(leader, rollback.New, "run") == rollback.New(user="bob", paid=True)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> None:
     def swap(self: Any, _: Any) -> None:
@@ -336,6 +348,7 @@ def test_moved_instance_does_not_get_the_unknown_field_of_another(kind: str) -> 
     assert code.table == {1: rollback.New(user="bob", paid=False), 2: rollback.New(user="ada", paid=True)}
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_result_of_a_query_has_the_unknown_field_of_its_original(kind: str) -> None:
     rollback = Rollback(kind)
@@ -403,6 +416,7 @@ def test_copy_of_a_subclass_keeps_the_unknown_field(is_base_read: bool, has_own_
         assert new_codec.decode(codec.encode(each)) == new[1]("ada", paid=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_class_is_unchanged_until_an_instance_has_an_unknown_field(kind: str) -> None:
     rollback = Rollback(kind)
@@ -432,6 +446,7 @@ def test_copy_of_a_cyclic_instance_works_after_its_class_had_an_unknown_field() 
     assert copy.copy(hold).user is hold
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_new_instance_resets_unknown_field(kind: str) -> None:
     def overwrite(self: Any, _: Any) -> None:
@@ -446,7 +461,7 @@ def test_new_instance_resets_unknown_field(kind: str) -> None:
     assert code.plain == code.table[1] == code.queue[0] == code.keys["key"] == rollback.New(user="bob", paid=False)
 
 
-@pytest.mark.quick("False-dataclass", "False-slots", "True-dataclass", "True-slots")
+@pytest.mark.quick("False-dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_leader_old", [False, True])
 def test_unknown_field_passes_through_old_caller_only_with_a_dict(kind: str, is_leader_old: bool) -> None:
@@ -457,6 +472,7 @@ def test_unknown_field_passes_through_old_caller_only_with_a_dict(kind: str, is_
     assert read(leader.store, rollback.New).plain == rollback.New(user="ada", paid=kind in WITH_DICT)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_new_caller_gets_first_default_for_instance_that_old_leader_has_built(kind: str) -> None:
     rollback = Rollback(kind)
@@ -554,6 +570,7 @@ def test_upgrade_never_gets_default_for_field_that_a_copy_has_lost(kind: str, de
         assert "KeyError" in failure or "AttributeError" in failure
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_upgrade_gets_default_of_removed_field_for_instance_that_predates_it(kind: str) -> None:
     def note(price: Any) -> Any:
@@ -654,6 +671,7 @@ def test_upgrade_cannot_store_one_value_under_two_keys() -> None:
     assert "store a copy" in str(leader.executor.failures)
 
 
+@pytest.mark.quick("dataclass")
 @pytest.mark.parametrize("kind", KINDS)
 def test_upgrade_fails_unless_it_reads_or_drops_each_old_field(kind: str) -> None:
     new = make_class(kind, "Account", owner="")

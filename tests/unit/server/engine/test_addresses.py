@@ -182,12 +182,14 @@ def copy_log(learner: Learner, random: Random, *, may_restart: bool) -> None:
 SEEDS = range(100)
 
 
+@pytest.mark.slow
 def test_new_peer_with_a_current_file_copies_the_log() -> None:
     for random in map(Random, SEEDS):
         history = History(random)
         copy_log(Learner(history, history.last_index, 0, has_caught_up=False), random, may_restart=True)
 
 
+@pytest.mark.slow
 def test_replica_that_knows_one_member_catches_up() -> None:
     count = 0
     for random in map(Random, SEEDS):
@@ -200,6 +202,7 @@ def test_replica_that_knows_one_member_catches_up() -> None:
     assert count > len(SEEDS) / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_caught_up", [False, True])
 def test_outdated_file_or_report_revives_no_key(has_caught_up: bool) -> None:
     for random in map(Random, SEEDS):

@@ -64,6 +64,7 @@ def test_snapshot_is_stale_if_the_replay_reaches_it(stored_index: int, state: Sn
     assert policy.state() is state
 
 
+@pytest.mark.slow
 def test_snapshot_is_due_at_its_turn_or_once_it_is_overdue() -> None:
     due = [applied for applied in range(152) if policy_of(applied).take_due_snapshot(now=0.0)]
     assert due == [120, 144, 150, 151]

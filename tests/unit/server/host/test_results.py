@@ -30,6 +30,7 @@ def test_checksum_depends_only_on_results() -> None:
     assert len({*map(checksum, different)}) == len(different)
 
 
+@pytest.mark.slow
 def test_cache_gives_the_garbage_collector_no_work() -> None:
     gc.collect()
     count = len(gc.get_objects())

@@ -197,6 +197,7 @@ def test_truncates_before_corrupt_entry(corrupt: list[int]) -> None:
         assert applied.last_applied < first
 
 
+@pytest.mark.slow
 def test_state_file_stays_deleted_after_kill_and_power_cut() -> None:
     """The file has a directory of its own. If it returned, the state machine would be ahead of the truncated log."""
     settings = replace(SETTINGS, data=DataSettings("/data", state="state/state.pers"))
@@ -408,6 +409,7 @@ def defer_snapshot(fs: FileSystem, index: int, term: int = 2) -> None:
     SnapshotFile.create("/data/snap.next", index, term, [b"state"], context=context, fs=fs).close()
 
 
+@pytest.mark.quick("first")
 @pytest.mark.parametrize(
     ("damaged", "term", "first", "last"),
     [([1], 2, 21, 29), ([10, 20], 2, 21, 29), ([10, 25], 2, 21, 24), ([25], 2, 1, 24), ([10], 1, 1, 9)],

@@ -151,6 +151,7 @@ def big(first: int, last: int, term: int = 1) -> list[LogEntry]:
     return entries(first, last, term, b"0123456789" * 60)
 
 
+@pytest.mark.quick("True-0", "False-7")
 @pytest.mark.parametrize("lost", range(8))
 @pytest.mark.parametrize("with_checksums", [True, False])
 def test_trims_last_group_with_lost_sector(tmp_path: Path, lost: int, with_checksums: bool) -> None:
@@ -251,6 +252,7 @@ def test_zmq_raft_appends(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
     assert_corrupt(tmp_path, "entry 11 at offset")
 
 
+@pytest.mark.quick("1-0", "5-4")
 @pytest.mark.parametrize("kept", [0, 2, 4])
 @pytest.mark.parametrize("written", [1, 2, 5])
 def test_zmq_raft_replaces_entries(tmp_path: Path, kept: int, written: int) -> None:
@@ -346,7 +348,7 @@ def test_trims_torn_zmq_raft_write(tmp_path: Path) -> None:
     assert_opens(tmp_path, entries(1, 8) + entries(9, 10, 2, b"their data"))
 
 
-@pytest.mark.quick("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", range(4))
 def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) -> None:
     """zmqraft and zmq-raft alternate, each closing the log before the other opens it."""

@@ -91,6 +91,7 @@ def test_files_align_to_capacity() -> None:
     assert log.index_files() == [(file(1), 1, 7), (file(8), 8, 15), (file(16), 16, 23), (file(24), 24, 30)]
 
 
+@pytest.mark.quick("1")
 @pytest.mark.parametrize("first", [1, 7, 8, 9, 15, 16])
 def test_unaligned_log_keeps_capacity(first: int) -> None:
     disk = SimulatedDisk()
@@ -170,6 +171,7 @@ def test_read_stops_at_file_boundary() -> None:
     assert [log.read(first, 30, 10_000).last_index for first in (1, 7, 8, 24)] == [7, 7, 15, 30]
 
 
+@pytest.mark.slow
 def test_limits_open_files(disk: ProbeFileSystem) -> None:
     log = open_log(disk, open_files_max=4)
     log.append(batch(1, 200))

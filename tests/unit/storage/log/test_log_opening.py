@@ -46,6 +46,7 @@ def path(tmp_path: Path) -> Path:
 # --- an incomplete newest file ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 7])
 def test_removes_newest_file_with_truncated_header(tmp_path: Path, last: int, caplog: pytest.LogCaptureFixture) -> None:
     make_plain_log(tmp_path / "whole", last + 1)

@@ -153,7 +153,7 @@ def is_like_torn_write(intact: SimulatedDisk, damage: Damage, first_lost: int) -
 PATHS = ["/data/snap", STATE_PATH, *(f"/data/log/00000/00/00/{first:014x}.rlog" for first in FIRST_INDEXES)]
 
 
-@pytest.mark.quick("/data/snap-kill", "/data/raft.pers-kill", "/data/log/00000/00/00/00000000000001.rlog-kill")
+@pytest.mark.quick("/data/raft.pers-kill")
 @pytest.mark.parametrize("is_closed", [True, False], ids=["clean stop", "kill"])
 @pytest.mark.parametrize("path", PATHS)
 def test_no_damage_goes_unnoticed(path: str, is_closed: bool, caplog: pytest.LogCaptureFixture) -> None:

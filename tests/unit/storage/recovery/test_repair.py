@@ -184,7 +184,7 @@ def test_stale_copy_changes_nothing() -> None:
     assert open_log(disk, 32).last_index == 2
 
 
-@pytest.mark.quick("2")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [EntryType.CHECKPOINT, EntryType.STATE])
 def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
     """The last entry was acknowledged, but has zeros at a sector boundary, as a torn write would."""

@@ -205,6 +205,7 @@ def test_checksums_of_unknown_size_are_bad(path: str) -> None:
     assert found(verify(path, fs=disk), Severity.BAD)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [FIRST, SECOND])
 @pytest.mark.parametrize("closed", [True, False])
 def test_truncated_log(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:

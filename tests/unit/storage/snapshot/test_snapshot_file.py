@@ -142,6 +142,7 @@ def test_rejects_corrupt_header(tmp_path: Path, offset: int, data: bytes, part: 
         SnapshotFile.open(path)
 
 
+@pytest.mark.quick("1", "29")
 @pytest.mark.parametrize("host_name_size", range(1, 33, 4))
 def test_each_flipped_bit_is_detected(host_name_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The host name moves the segments, which decides whether a damaged length skips to the start of another one."""
