@@ -68,7 +68,7 @@ def are_texts(values: list[Any]) -> bool:
 
 def parse_append(item: object) -> Append:
     match item:
-        case [id, stream, int(version), list(events)] if events and are_texts([id, stream, *events]):
+        case [str(id), str(stream), int(version), list(events)] if events and are_texts([id, stream, *events]):
             for event in events:
                 # Encoding is slow, and a character takes at most 12 bytes of JSON.
                 is_short = len(stream) + len(event) < EVENT_SIZE_MAX // 16

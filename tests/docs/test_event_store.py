@@ -25,9 +25,10 @@ from zmqraft.protocol import new_request_id
 from zmqraft.testing import LocalCluster, check_state_machine
 
 ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples" / "event_store.py"
 
-with mock.patch.object(sys, "path", [str(ROOT / "examples"), *sys.path]):
-    store: Any = importlib.import_module("event_store")
+with mock.patch.object(sys, "path", [str(EXAMPLE.parent), *sys.path]):
+    store: Any = importlib.import_module(EXAMPLE.stem)
 Append = store.Append
 
 
@@ -46,7 +47,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def test_decisions_are_deterministic(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(ROOT / "examples")
+    monkeypatch.syspath_prepend(EXAMPLE.parent)
     first = Append("first", "ada", 0, ["1", "2"])
     early = Append("early", "ada", 3, ["4"])
     updates = [
