@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import gc
-import threading
 import weakref
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -15,8 +14,9 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from support.apps.history import History
 from support.command import WAIT_TIMEOUT_S
-from zmqraft import ClosedError, CommandError, LogEntry, OutcomeUnknownError, StateMachineBase
+from zmqraft import ClosedError, CommandError, OutcomeUnknownError
 from zmqraft._accel import EXTENSIONS
 from zmqraft.errors import LocalProtocolError
 from zmqraft.protocol import new_request_id
@@ -24,22 +24,6 @@ from zmqraft.server.host import direct_calls
 from zmqraft.server.runtime.peer import lifecycle_of
 
 pytestmark = [pytest.mark.quick, pytest.mark.skipif(not EXTENSIONS, reason="the direct path needs the commit loop")]
-
-
-class History(StateMachineBase):
-    """Returns the position of each update."""
-
-    def __init__(self) -> None:
-        self.updates: list[bytes] = []
-        self.may_apply = threading.Event()
-        self.may_apply.set()
-
-    def apply(self, entry: LogEntry) -> bytes:
-        assert self.may_apply.wait(WAIT_TIMEOUT_S)
-        if entry.data == b"invalid":
-            raise CommandError(entry.request_id.hex())
-        self.updates.append(entry.data)
-        return b"%d" % len(self.updates)
 
 
 class Unusual(bytes):
