@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Output of `zmqraft --version`
-      placeholder: zmqraft 0.3.0 (compiled for Python 3.13)
+      placeholder: zmqraft 0.4.0 (compiled for Python 3.13)
     validations:
       required: true
   - type: textarea

@@ -11,7 +11,7 @@ from support.command import WAIT_TIMEOUT_S
 from support.process import Env, run_checked, run_process
 
 #: A tag or a commit. The release checklist in CONTRIBUTING.md moves it.
-PREVIOUS_RELEASE = "54245be0a2714b8a6d4d26dcd4c7e71167b8e57b"
+PREVIOUS_RELEASE = "1597dd64297c75cbbf2258fdaca0611b3851e56e"
 
 #: Without -P, the zmqraft in the working directory would hide that of the release.
 PYTHON = (sys.executable, "-P")
