@@ -47,6 +47,15 @@ def http_status(port: int, path: str) -> int | None:
         connection.close()
 
 
+def test_default_client_shares_the_idempotency_keys_of_a_peer(tmp_path: Path) -> None:
+    config = init(tmp_path / "cluster")
+    with Peer.from_config(config, kv := KeyValue(), id="a") as peer, Client.from_config(config) as client:
+        for key, first, second in (("1", peer, client), ("2", client, peer)):
+            put = {peer: kv.put, client: KeyValue.put}
+            revision = first.options(idempotency_key=key, timeout=WAIT_TIMEOUT_S).apply(put[first], "a", 1)
+            assert second.options(idempotency_key=key, timeout=WAIT_TIMEOUT_S).apply(put[second], "a", 1) == revision
+
+
 @pytest.mark.parametrize("append_id", ["true", "false"])
 def test_from_config_starts_from_restored_data(tmp_path: Path, append_id: str) -> None:
     old, new = init(tmp_path / "old"), init(tmp_path / "new")

@@ -18,13 +18,14 @@ from typing import Any, Final, TypeAlias
 import msgpack
 
 from zmqraft.config.settings import ObjectLimits
-from zmqraft.errors import IdempotencyKeyError, QuotaExceededError
+from zmqraft.errors import IdempotencyKeyError, QuotaExceededError, ResultDecodeError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.leader.quotas import USAGE_HIGH
-from zmqraft.replicated.messages import KEY_SIZE, result_decode_error, returned, split_returned
+from zmqraft.replicated.messages import DROP, KEY_SIZE, RESET_TIME, result_decode_error, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
-from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
+from zmqraft.replicated.store.locks import LOCKS
+from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
 from zmqraft.replicated.store.schema import CLI_VERSION, NO_SCHEMA, decode_code, read_schema
 
 #: The name of the space that maps each session id to its `Session`.
@@ -34,6 +35,8 @@ SESSIONS: Final = "#sessions"
 KEYS: Final = "#idempotency"
 
 _TIME_SIZE: Final = 8
+#: The bit in the first byte of a hashed idempotency key that selects the namespace of admins.
+_ADMIN_BIT: Final = 0x01
 #: The quota for the results in all sessions, in bytes.
 _SESSIONS_SIZE_MAX: Final = 64 * 1024 * 1024
 #: When the sessions exceed a quota, the least recently used are evicted until the rest take this fraction of the quota.
@@ -139,26 +142,39 @@ def shift(writes: WriteSet, name: str, step_us: int) -> None:
 def scoped(key: bytes, caller: Caller) -> bytes:
     """Return a hashed idempotency key, with one bit replaced by whether the caller is an admin.
 
-    So admins have a namespace of their own, and a caller with fewer rights cannot use an admin's idempotency key first.
-    All other callers share one namespace, because an application may retry a call from another worker process, and that
-    retry must not run again.
+    So admins have a namespace of their own, and another call with an admin's idempotency key cannot make the admin's
+    call fail. All other callers share one namespace. `recall` finds a retry in either.
     """
-    admin_bit = caller.role is KeyRole.ADMIN
-    first_byte = (key[0] & 0xFE) | admin_bit
+    admin_bit = _ADMIN_BIT if caller.role is KeyRole.ADMIN else 0
+    first_byte = (key[0] & ~_ADMIN_BIT) | admin_bit
     return bytes([first_byte]) + key[1:]
 
 
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
-    ``key`` is the hash of the idempotency key, followed by the fingerprint of the call.
+    ``key`` is the `scoped` hash of the idempotency key, followed by the fingerprint of the call. A record in the other
+    namespace counts only if it is of the same call and version, and never causes an error.
 
     Raises:
         IdempotencyKeyError: The key was used for another call.
         ResultDecodeError: The result was stored under another version than that of the caller's encoded ``code``.
     """
-    if (record := spaces.get(KEYS, EMPTY).get(key[:KEY_SIZE])) is None:
+    records = spaces.get(KEYS, EMPTY)
+    if (record := records.get(key[:KEY_SIZE])) is not None:
+        return _stored_result(spaces, record, key, name, code)
+    if name in (DROP, RESET_TIME) or within(name, LOCKS):
+        return None  # These commands check who calls them, so another role's call is not the same call.
+    if (record := records.get(bytes([key[0] ^ _ADMIN_BIT]) + key[1:KEY_SIZE])) is None:
         return None
+    try:
+        return _stored_result(spaces, record, key, name, code)
+    except (IdempotencyKeyError, ResultDecodeError):
+        return None
+
+
+def _stored_result(spaces: Mapping[str, Space], record: bytes, key: bytes, name: str, code: bytes) -> bytes:
+    """Return the result in a record. Raises the errors of `recall` unless the call is a retry of the recorded one."""
     version, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
     caller = decode_code(code)
     # Check the version before the fingerprint. An upgrade may also have changed the arguments, and then a complaint
