@@ -658,9 +658,9 @@ class Delivery(Generic[_T]):
     """One attempt at a job, as yielded by `JobQueue.consume`. Run it in a ``with`` or ``async with`` block.
 
     When the block ends, the job is done. If the block raises an `Exception`, that is logged and suppressed, and the
-    attempt has failed. But if the cause is that this code has another version than the data, the job is given back
-    without using up an attempt, and the worker pauses. The loop raises RuntimeError if it continues before the block
-    has ended.
+    attempt has failed. So it is with ``sys.exit()``, except in the main thread, where that ends the program. But if the
+    cause is that this code has another version than the data, the job is given back without using up an attempt, and
+    the worker pauses. The loop raises RuntimeError if it continues before the block has ended.
 
     Attributes:
         id: The id of the job, which is the same in every attempt.
@@ -969,6 +969,10 @@ class Consumer(Generic[_T]):
                 return False
             task = asyncio.current_task()
             return task is not None and task.cancelling() > 0
+        if isinstance(error, SystemExit):
+            # Signal handlers run only in the main thread. Any other thread would end silently, and leave the process
+            # running without this worker.
+            return threading.current_thread() is threading.main_thread()
         return not isinstance(error, Exception)
 
     async def _report(self, job_id: int, failure: BaseException | None, *, prefetches: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
@@ -161,6 +162,17 @@ def test_interrupted_job_fails_although_its_iterator_lives_on(peer: InlinePeer, 
     with pytest.raises(KeyboardInterrupt), next(iterator):
         raise KeyboardInterrupt
     assert jobs.counts()["delayed"]
+
+
+def test_exit_in_a_worker_thread_fails_only_its_job(
+    peer: InlinePeer, jobs: JobQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    for payload in "xy":
+        peer.apply(jobs.put, payload, attempts=1)
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(drain, jobs, peer, SystemExit("bad input")).result() == [("x", 1), ("y", 1)]
+    assert [job.error for job in jobs.dead_letters()] == ["SystemExit: bad input"] * 2
+    assert "bad input" in caplog.text
 
 
 def test_mistakes_are_explained(peer: InlinePeer, jobs: JobQueue) -> None:
