@@ -10,7 +10,7 @@ import ast
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, ForwardRef, TypeVar
+from typing import Any, ForwardRef, TypeAlias, TypeVar
 
 if sys.version_info >= (3, 14):
     import annotationlib
@@ -32,24 +32,36 @@ def annotations_of(definition: Any) -> dict[str, Any]:
     return inspect.get_annotations(definition)
 
 
-def attribute_annotations(method: Callable[..., Any]) -> dict[str, str]:
-    """Return the types that a method declares with ``self.name: T = ...`` or ``self.name = T[...]()``, as text.
+#: By attribute: its type as text, and whether that is from ``self.name = T[...]()`` instead of ``self.name: T = ...``.
+AttributeAnnotations: TypeAlias = dict[str, tuple[str, bool]]
 
-    Python discards these annotations, so they are read from the source. Without the source, the result is empty.
+
+def attribute_annotations(method: Callable[..., Any]) -> AttributeAnnotations | None:
+    """Return the types that a method declares for attributes of ``self``. An ambiguous type is given as ``object``.
+
+    Python discards these annotations, so they are read from the source. Without the source, the result is None.
     """
     try:
         source = inspect.getsource(method)
         # Unlike `textwrap.dedent`, this also copes with a string whose lines are not indented.
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
     except Exception:  # The file may be missing, or may have changed.
-        return {}
-    annotations = {}
+        return None
+    # In an inner class, `self` is another object.
+    inner = {node for cls in ast.walk(tree) if isinstance(cls, ast.ClassDef) for node in ast.walk(cls)}
+    annotations: AttributeAnnotations = {}
     for node in ast.walk(tree):
         match node:
             case ast.AnnAssign(ast.Attribute(ast.Name("self"), name), annotation):
-                annotations[name] = ast.unparse(annotation)
+                is_called = False
             case ast.Assign([ast.Attribute(ast.Name("self"), name)], ast.Call(ast.Subscript() as annotation)):
-                annotations[name] = ast.unparse(annotation)
+                is_called = True
+            case _:
+                continue
+        text = ast.unparse(annotation)
+        first_text, _ = annotations.setdefault(name, (text, is_called))
+        if node in inner or text != first_text:
+            annotations[name] = ("object", False)
     return annotations
 
 

@@ -31,8 +31,8 @@ from zmqraft.replicated import messages
 from zmqraft.replicated.agent import owner
 from zmqraft.replicated.agent.restore import RESTORED
 from zmqraft.replicated.caller.calls import hash_key
+from zmqraft.replicated.store import attribute_types, schema, timers
 from zmqraft.replicated.store import keys as table_keys
-from zmqraft.replicated.store import schema, timers
 from zmqraft.replicated.store.codec import Codec, kinds, layout
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import Locks
@@ -219,10 +219,13 @@ def _backends() -> Samples:
 def record(directory: Path) -> None:
     """Write all files to an empty directory. Needs a process of its own."""
     logging.disable()
-    cluster = history.write_history()
+    # The committed schemas and manifests are those of 0.3, which lack these items. A test of their own pins them.
+    with patch.object(attribute_types, "_value_types", return_value={}):
+        cluster = history.write_history()
+        typed_cluster = history.write_typed_history()
     files.write_plain_directory(directory / "plain")
     files.write_objects_directory(directory / "objects", cluster.entries)
-    files.write_objects_directory(directory / "typed", history.write_typed_history().entries, files.POINTS)
+    files.write_objects_directory(directory / "typed", typed_cluster.entries, files.POINTS)
     (directory / "objects.backup").write_bytes(files.backup(cluster.entries))
     with tempfile.TemporaryDirectory() as scratch:
         for name, samples in {

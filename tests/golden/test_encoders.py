@@ -16,11 +16,12 @@ import msgpack
 import pytest
 
 from golden import app, files, wire
+from golden.history import GoldenCluster
 from golden.record import CODEC, DATA, PACKAGE, read_samples, recipe_methods
 from support.builds import PURE
 from zmqraft import constants
 from zmqraft.replicated import messages
-from zmqraft.replicated.store import entries, formats, keys
+from zmqraft.replicated.store import entries, formats, keys, schema
 from zmqraft.replicated.store.codec import kinds, shapes
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import MARKERS
@@ -109,6 +110,20 @@ def test_object_responses_ignore_what_a_later_version_appends() -> None:
     response = messages.decode_response([extended("response OK", formats.PREFIX), b"further frame"])
     assert response == (messages.Status.OK, "value", wire.POSITION)
     assert repr(messages.decode_refusal(extended("refusal SchemaError", messages.REFUSED))) == "SchemaError('why')"
+
+
+def test_schema_has_the_types_of_attributes() -> None:
+    stored = schema.read_schema(GoldenCluster(app.catalog()).store.spaces, "Office")
+    assert stored is not None
+    assert stored.types["@Office"] == {
+        "values[value]": [],
+        "by_key[value]": ["str"],
+        "line[value]": ["str"],
+        "rung[plain]": ["list"],
+        "text[plain]": [],
+        "echo[plain]": [],
+        "is_jammed[plain]": [],
+    }
 
 
 # --- completeness: add a sample to app.py, history.py or wire.py, and run `python -m tests.golden` -------------------

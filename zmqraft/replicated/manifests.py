@@ -28,6 +28,7 @@ from zmqraft.replicated.store.schema import (
     decode_code,
     read_schema,
     with_code,
+    with_first_types,
     write_schema,
 )
 
@@ -105,6 +106,7 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
         # `updated` adds the members' current code to the stored schema. `running` has only the current code.
         updated = schema
         running = NO_SCHEMA
+        accepted = []
         is_settled = True
         for code in codes.values():
             if code is None or code.version != schema.version:
@@ -116,10 +118,12 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
             else:
                 updated = with_code(updated, code)
                 running = with_code(running, code)
+                accepted.append(code)
         deployed = updated.deployed
         if is_settled:
             # For each class in the current code, forget the variants that no member runs anymore.
             deployed = deployed | running.deployed
+            updated = with_first_types(updated, accepted)
         versions = {member_id: None if code is None else code.version for member_id, code in codes.items()}
         # A failed upgrade is remembered only until the version of a member changes.
         failure = schema.failure if versions == schema.members else None

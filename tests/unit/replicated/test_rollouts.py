@@ -8,6 +8,8 @@ To run 3,000 random rollouts against the gate::
 from __future__ import annotations
 
 import functools
+import itertools
+import linecache
 import os
 import sys
 from dataclasses import make_dataclass
@@ -19,7 +21,7 @@ import pydantic
 import pytest
 
 from support.process import program_text
-from zmqraft import Replicated
+from zmqraft import Queue, Replicated, Table
 from zmqraft.errors import SchemaError
 from zmqraft.replicated import manifests
 from zmqraft.replicated.store.catalog import Catalog
@@ -203,6 +205,175 @@ def test_enum_that_pydantic_stores_as_its_value_is_accepted(models: Any) -> None
         return Catalog({"App": App()}, [type("Order", (models.BaseModel,), namespace, use_enum_values=True)])
 
     assert Deployment(code(str)).restart("a", code(models.Status)) is None
+
+
+# --- the types of attributes ------------------------------------------------------------------------------------------
+
+#: The places for an annotation: a line in the class body, and one in ``__init__``.
+PLACES = {
+    "field": ("", ""),
+    "plain in body": ("value: {}", "self.value = None"),
+    "plain in init": ("", "self.value: {} = None"),
+    "table in body": ("value: 'Table[str, {}]'", "self.value = Table()"),
+    "table in init": ("", "self.value: Table[str, {}] = Table()"),
+    "table in Final": ("", "self.value: Final[Table[str, {}]] = Table()"),
+    "queue in body": ("value: 'Queue[{}]'", "self.value = Queue()"),
+    "queue in init": ("", "self.value: Queue[{}] = Queue()"),
+    "queue in call": ("", "self.value = Queue[{!r}]()"),
+}
+KINDS = ["plain", "table", "queue"]
+#: These stand for code with an attribute that has no annotation, and for code without the attribute.
+BARE, ABSENT = "bare", "absent"
+TYPES = ["str", "int", "bool", "Status", "str | Status", "int | str", "Cat", "Pet", "list[int]", "HttpUrl"]
+UNCLEAR = ["Any", "Missing", "None", BARE]
+_file_numbers = itertools.count()
+
+
+def app_from(source: str, *, has_source: bool = True, types: tuple[type, ...] = ()) -> Catalog:
+    """Return the catalog of the class ``App`` in some source code, which can use the names of the models."""
+    models = sys.modules["rollout_models"]
+    vars(models).update(Replicated=Replicated, Table=Table, Queue=Queue)
+    path = f"/rollouts/{next(_file_numbers)}.py"
+    if has_source:
+        linecache.cache[path] = (len(source), None, source.splitlines(keepends=True), path)
+    namespace = vars(models).copy()
+    exec(compile(source, path, "exec"), namespace)
+    linecache.cache.pop(path, None)
+    return Catalog({"App": namespace["App"]()}, types)
+
+
+@functools.cache
+def annotated_at(place: str, annotation: str, *, has_source: bool = True) -> Catalog:
+    body, init = (line.format(annotation) for line in PLACES[place])
+    if annotation == BARE:
+        body, init = "", "self.value = " + {"table": "Table()", "queue": "Queue()"}.get(place.split()[0], "None")
+    if annotation == ABSENT or place == "field":
+        body, init = "", "pass"
+    types: tuple[type, ...] = ()
+    if place == "field":
+        fields = [] if annotation == ABSENT else [("value", Field("Any" if annotation == BARE else annotation))]
+        types = (value_class("Order", *fields),)
+    source = f"class App(Replicated):\n    {body}\n    def __init__(self):\n        {init}\n"
+    return app_from(source, has_source=has_source, types=types)
+
+
+def places_of(kind: str) -> list[str]:
+    return [place for place in PLACES if place.startswith(kind)]
+
+
+@pytest.mark.parametrize("place", [*PLACES][1:])
+def test_unrelated_type_of_an_attribute_is_refused(place: str) -> None:
+    refusal = Deployment(annotated_at(place, "str")).restart("a", annotated_at(place, "Status"))
+    label = "App.value" if place.startswith("plain") else "App.value[value]"
+    assert f"{label} changes its type from str to Status" in str(refusal)
+    assert "Also" not in str(refusal)
+
+
+def random_restarts(random: Random) -> list[tuple[str, str]]:
+    """Return members with annotations. Some deploys reach all members, and others only one."""
+    annotations = random.sample(TYPES, 4) * 3 + random.sample([*UNCLEAR, ABSENT, ABSENT, ABSENT], 2)
+    restarts = []
+    for annotation in random.choices(annotations, k=RELEASE_COUNT):
+        restarts += [(member, annotation) for member in random.sample(MEMBERS, random.choice([1, 3]))]
+    return restarts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_random_types_of_an_attribute_get_the_verdicts_of_a_field(kind: str) -> None:
+    verdicts = set()
+    for seed in range(5 * ROLLOUT_COUNT):
+        random = Random(seed)
+        (_, first), *restarts = random_restarts(random)
+        oracle = Deployment(annotated_at("field", first))
+        cluster = Deployment(annotated_at(random.choice(places_of(kind)), first))
+        for member, annotation in restarts:
+            expected = oracle.restart(member, annotated_at("field", annotation))
+            actual = cluster.restart(member, annotated_at(random.choice(places_of(kind)), annotation))
+            assert (actual is None) == (expected is None), f"seed {seed}: {actual or expected}"
+            verdicts.add(actual is None)
+    assert verdicts == {True, False}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_random_members_without_source_cause_no_refusal(kind: str) -> None:
+    """A member without source files reports as little as one with zmqraft 0.3."""
+    place = f"{kind} in init"
+    for seed in range(5 * ROLLOUT_COUNT):
+        random = Random(seed)
+        (_, annotation), *restarts = random_restarts(random)
+        cluster = Deployment(annotated_at(place, annotation, has_source=False))
+        hidden = dict.fromkeys(MEMBERS, annotation)
+        for member, annotation in restarts:
+            if random.random() < 0.3:
+                assert cluster.restart(member, annotated_at(place, annotation, has_source=False)) is None, seed
+                hidden[member] = annotation
+            elif member in hidden:
+                assert cluster.restart(member, annotated_at(place, hidden.pop(member))) is None, seed
+            else:
+                cluster.restart(member, annotated_at(place, annotation))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_types_are_checked_once_all_members_report_them(kind: str) -> None:
+    code = functools.partial(annotated_at, f"{kind} in init")
+    cluster = Deployment(code("bytes"))
+    assert cluster.restart("b", code("int", has_source=False)) is None
+    for member, annotation in (("a", "str"), ("c", "str"), ("b", "int")):
+        assert cluster.restart(member, code(annotation)) is None
+    assert "changes its type from int | str to Status" in str(cluster.refusal(code("Status")))
+
+
+@pytest.mark.parametrize("between", ["Any", "str | Status"])
+def test_attribute_in_the_class_body_keeps_the_history_that_older_schemas_have(between: str) -> None:
+    cluster = Deployment(annotated_at("plain in body", "str"))
+    for annotation in (between, "Status"):
+        for member in MEMBERS:
+            assert cluster.restart(member, annotated_at("plain in body", annotation)) is None
+    schema = read_schema(cluster._writes.spaces, "App")
+    assert schema is not None
+    older = {name: types for name, types in schema.types["@App"].items() if name == "value"}
+    write_schema(cluster._writes, "App", schema._replace(types=schema.types | {"@App": older}))
+    for annotation in ("Status", "str"):
+        assert cluster.restart("a", annotated_at("plain in body", annotation)) is None
+
+
+def init(*lines: str, base: str = "Replicated", name: str = "App") -> str:
+    return f"class {name}({base}):\n    def __init__(self):\n" + "".join(f"        {line}\n" for line in lines)
+
+
+_MULTI = "class Multi(Mapping[str, list[T]], Generic[AnyStr, T]): pass\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (init("self.x: dict[str, int] = {}"), init("self.x: Table[str, int] = Table()")),
+        (init("self.x: list[str] = []"), init("self.x: Queue[str] = Queue()")),
+        (init("self.x = [str][0]()"), init("self.x = [int][0]()")),
+        (init("self.x: int = 0"), init("if True: self.x: int = 0", "else: self.x: str = ''")),
+        (init("self.x: int = 0"), init("self.x = 0", "class Other:", "  def __init__(self): self.x: str = ''")),
+        (init("self.x: Queue[list] = Queue()"), init("self.x: Annotated[Queue, str] = Queue()")),
+        (
+            init("self.x: Table[str, list] = Table()"),
+            _MULTI + init("self.x = Table()") + "    x: Multi[str, int]",
+        ),
+    ],
+    ids=["dict", "list", "lookup", "branches", "inner class", "metadata", "own generic"],
+)
+def test_attribute_with_the_same_values_is_accepted(old: str, new: str) -> None:
+    cluster = Deployment(app_from(old))
+    for source in (new, old):
+        assert [cluster.restart(member, app_from(source)) for member in MEMBERS] == [None] * 3
+
+
+def test_annotation_of_a_base_counts_only_if_no_missing_source_can_override_it() -> None:
+    base = "class Base(Replicated):\n    x: Queue[int]\n"
+    source = base + init("self.x: Queue[str] = Queue()", base="Base")
+    cluster = Deployment(app_from(source))
+    assert cluster.refusal(app_from(source, has_source=False)) is None
+    assert "from str to int" in str(cluster.refusal(app_from(base + init("self.x = Queue()", base="Base"))))
 
 
 # --- random rollouts --------------------------------------------------------------------------------------------------
