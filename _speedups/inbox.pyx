@@ -96,9 +96,15 @@ cdef class Inbox:
     cdef bint is_empty(self) noexcept:
         return self.peek() is NULL
 
+    cdef bint is_taken(self, int64_t number) noexcept:
+        PyThread_acquire_lock(self._lock, WAIT_LOCK)
+        cdef bint is_taken = number <= self._taken_count
+        PyThread_release_lock(self._lock)
+        return is_taken
+
     cdef bint may_be_taken(self, int64_t number) noexcept:
-        # `_taken_count` is final once the inbox is closed.
-        return not self.is_closed() or number <= self._taken_count
+        # No message is taken once the inbox is closed.
+        return not self.is_closed() or self.is_taken(number)
 
     # --- in the peer's thread -----------------------------------------------------------------------------------------
 

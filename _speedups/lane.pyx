@@ -14,12 +14,12 @@ are complete, a section calls no Python function, frees no call, and creates not
 """
 
 import os
+from time import time
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.object cimport PyObject
 from libc.math cimport INFINITY
-from libc.stdint cimport uint32_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset
 
@@ -173,6 +173,7 @@ cdef class Lane:
             for call in self._sent:
                 if not call.is_done and not self._inbox.may_be_taken(call.message_number):
                     call.message_number = 0
+                    call.run_number = 0
                 calls.append(call)
             for call in self.unsent:
                 calls.append(call)
@@ -246,10 +247,15 @@ cdef class Lane:
         return self.is_open and not self.is_held and len(self.unsent) > 0 and not self._inbox.is_closed()
 
     cdef int flush(self) except -1:
+        cdef uint32_t seconds
+        with cython.critical_section(self):
+            if not self.unsent:
+                return 0
         while True:
+            seconds = <uint32_t> <int64_t> <double> time()  # Unlike the C clock, this one follows time-machine.
             with cython.critical_section(self):
                 while self._random_count and self._can_send():
-                    self._send_message()
+                    self._send_message(seconds)
                 if not self._can_send():
                     return 0
             random = os.urandom(sizeof(self._random))
@@ -257,7 +263,7 @@ cdef class Lane:
                 memcpy(self._random, PyBytes_AS_STRING(random), sizeof(self._random))
                 self._random_count = RANDOM_COUNT
 
-    cdef int _send_message(self) except -1:
+    cdef int _send_message(self, uint32_t seconds) except -1:
         """Send the next unsent calls as one message, or drop the next one if it is cancelled."""
         cdef Py_ssize_t count = self._message_length()
         cdef Py_ssize_t position, size = 0
@@ -269,18 +275,30 @@ cdef class Lane:
             return drop_first(self.unsent, 1)
         for position in range(count):
             size += PyBytes_GET_SIZE((<Call> self.unsent[position]).data)
-        self._assign_ids(count)
+        self._assign_ids(count, seconds)
         cdef int64_t number = self._add_to_inbox(count, size)
         if number == 0:
             return 0
+        cdef int64_t run_number = self._run_number_of(number)
         if not self._sent:
             self.progress_at = monotonic()
         for position in range(count):
             call = <Call> self.unsent[position]
             call.message_number = number
+            call.run_number = run_number
             self._sent.append(call)
         self._unsent_size -= size
         return drop_first(self.unsent, count)
+
+    cdef int64_t _run_number_of(self, int64_t message_number) except -1:
+        """Return the `Call.run_number` for the message that was just added."""
+        if not self._sent:
+            return message_number
+        cdef Call last = <Call> self._sent[-1]
+        # The peer's thread empties the inbox before it reads other updates.
+        if last.message_number == message_number - 1 and not self._inbox.is_taken(last.message_number):
+            return last.run_number
+        return message_number
 
     cdef Py_ssize_t _message_length(self) except -1:
         """Return how many of the next unsent calls can share a message."""
@@ -297,11 +315,10 @@ cdef class Lane:
                 break
         return count
 
-    cdef int _assign_ids(self, Py_ssize_t count) except -1:
+    cdef int _assign_ids(self, Py_ssize_t count, uint32_t seconds) except -1:
         """Give the next unsent calls consecutive ids, like `new_request_ids`."""
         if (<Call> self.unsent[0]).has_own_id:
             return 0
-        cdef uint32_t seconds = <uint32_t> zr_seconds(is_monotonic=False)
         cdef Py_ssize_t position
         cdef Call call
         self._random_count -= 1

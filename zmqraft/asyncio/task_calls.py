@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 from zmqraft._accel import EXTENSIONS
@@ -22,13 +23,16 @@ class TaskCalls(DirectCalls["TaskLane"]):
     """The direct calls of the running event loop. Only that loop may use them.
 
     A call on the lane would overtake those that are in the session. Under a steady load, there always are some, as
-    after an election. So the lane opens anyway, but is *held*: it sends nothing until they have finished.
+    after an election. So the lane opens anyway, but is *held*: it sends nothing until the log has them. If it waited
+    for their results, its own calls would wait twice for the backlog of a slow state machine.
     """
 
     def __init__(self, client: SessionQueues, progress: Progress) -> None:
         super().__init__(TaskLane, client, progress)
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        # The request ids for which the current hold awaits an answer from the log, if any.
+        self._asked_ids: list[bytes] | None = None
         self._loop.add_reader(self.lane.wakeup.fileno(), self.lane.resume)
 
     def may_open(self) -> bool:
@@ -39,7 +43,27 @@ class TaskCalls(DirectCalls["TaskLane"]):
         """Hold the lane if necessary."""
         if self._client.requester.session.has_updates:
             self.lane.is_held = True
+            self._ask_log()
             self.set_timer(math.inf)
+
+    def _ask_log(self) -> None:
+        request_ids = self._client.requester.session.update_ids()
+        self._asked_ids = request_ids
+        self._progress.ask_log(
+            request_ids, lambda has_all: self.driver.post(partial(self._on_answer, request_ids, has_all))
+        )
+
+    def _on_answer(self, request_ids: list[bytes], has_all: bool, _now: float) -> None:
+        if request_ids is not self._asked_ids:
+            return  # The session has taken more calls since.
+        self._asked_ids = None
+        # Only another leader could remove the entries, and a change of the role closes the lane's inbox.
+        if has_all:
+            self._release()
+
+    def _release(self) -> None:
+        self.lane.is_held = False
+        self.lane.send_unsent()
 
     def make_way(self) -> None:
         """Hand the calls over, because the next one must use the session, and must not overtake them."""
@@ -65,8 +89,9 @@ class TaskCalls(DirectCalls["TaskLane"]):
     def _on_timer(self) -> None:
         self._cancel_timer()
         if self.lane.is_held and not self._client.requester.session.has_updates:
-            self.lane.is_held = False
-            self.lane.send_unsent()
+            self._release()
+        elif self.lane.is_held and self._asked_ids is None:
+            self._ask_log()
         self.driver.call_if_open(self.check)
         if self.lane.has_calls or self.lane.is_held:
             self.set_timer(self.lane.next_deadline())

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import contextvars
 import gc
+import threading
 import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 import zmqraft.asyncio
 from support.apps.history import History
 from support.command import WAIT_TIMEOUT_S
+from support.process import run_program
 from zmqraft import ClosedError, CommandError, OutcomeUnknownError
 from zmqraft._accel import EXTENSIONS
 from zmqraft.errors import LocalProtocolError
@@ -39,6 +41,26 @@ class Leader:
         self.lane = peer._direct.lane
         # A slow machine must not look like a stall.
         peer._direct._progress = peer._direct._progress._replace(stall_s=WAIT_TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def stalled_peer(self) -> Iterator[None]:
+        is_blocked = threading.Event()
+        may_continue = threading.Event()
+
+        def block() -> None:
+            is_blocked.set()
+            may_continue.wait(WAIT_TIMEOUT_S)
+
+        self.peer.peer.call_soon(block)
+        assert is_blocked.wait(WAIT_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            may_continue.set()
+
+    async def wait_for_commit(self, index: int) -> None:
+        while self.peer.commit_index < index:
+            await asyncio.sleep(0.001)
 
     async def wait_for_direct_count(self, count: int) -> None:
         """The applier counts the calls only after it has woken their tasks."""
@@ -110,15 +132,76 @@ async def test_calls_keep_their_order_between_the_lane_and_the_session(leader: L
 @on_leader
 async def test_lane_opens_while_the_session_is_busy(leader: Leader) -> None:
     leader.machine.may_apply.clear()
-    first = leader.begin(Unusual(b"first"))
-    while not leader.peer._client.session.has_updates:
-        await asyncio.sleep(0)
-    second = leader.begin(b"second")
-    await asyncio.sleep(0)
-    assert leader.lane.is_held
+    index = leader.peer.commit_index
+    with leader.stalled_peer():
+        first = leader.begin(Unusual(b"first"))
+        while not leader.peer._client.session.has_updates:
+            await asyncio.sleep(0)
+        second = leader.begin(b"second")
+        await asyncio.sleep(0.01)
+        assert leader.lane.is_held
+    await leader.wait_for_commit(index + 2)  # The hold does not wait for the state machine.
     leader.machine.may_apply.set()
     assert await asyncio.gather(first, second) == positions(2)
     await leader.wait_for_direct_count(1)
+
+
+@on_leader
+async def test_answer_for_an_earlier_hold_does_not_release_the_lane(leader: Leader) -> None:
+    direct = leader.peer._direct
+    answers: list[Callable[[bool], None]] = []
+    direct._progress = direct._progress._replace(ask_log=lambda _, answer: answers.append(answer))
+    leader.machine.may_apply.clear()
+    calls = []
+    for _ in range(2):
+        calls.append(leader.begin(Unusual(b"in the session")))
+        await asyncio.sleep(0)
+        while not leader.peer._client.applies.is_empty:
+            await asyncio.sleep(0)
+        calls.append(leader.begin(b"held"))
+        await asyncio.sleep(0)
+    outdated, current = answers
+    outdated(True)
+    await asyncio.sleep(0.01)
+    assert leader.lane.is_held
+    current(False)
+    while len(answers) < 3:
+        await asyncio.sleep(0.001)
+    assert leader.lane.is_held
+    leader.machine.may_apply.set()
+    assert await asyncio.gather(*calls) == positions(4)
+
+
+@on_leader
+async def test_handover_resends_each_run_of_entries_as_one_batch(leader: Leader) -> None:
+    """The leader would refuse a batch with another client's entry in between."""
+    session = leader.peer._client.session
+    while not session.ready or session.request_count:
+        await asyncio.sleep(0.001)
+    leader.machine.may_apply.clear()
+    calls = []
+    for _ in range(2):
+        index = leader.peer.commit_index
+        with leader.stalled_peer():
+            calls += [leader.begin(b"update", request_id=each, timeout=None) for each in (new_request_id(), None)]
+            calls += [leader.begin(b"update", request_id=new_request_id(), timeout=None) for _ in range(50)]
+            await asyncio.sleep(0.01)
+        await leader.wait_for_commit(index + 52)
+        leader.peer.peer.submit(b"in between")
+        await leader.wait_for_commit(index + 53)
+    session_count = session._started_count
+    leader.peer._direct.make_way()
+    assert session._started_count == session_count + 2
+    while not all(request.is_accepted for request in session._requests.values()):
+        await asyncio.sleep(0.001)
+    assert session.request_count == 2
+    leader.machine.may_apply.set()
+    assert await asyncio.gather(*calls) == positions(52) + positions(105)[53:]
+
+
+def test_timestamps_follow_a_mocked_clock_as_in_the_session(tmp_path: Path) -> None:
+    done = run_program("mocked_timestamps", cwd=tmp_path)
+    assert done.stdout.splitlines() == ["freezegun: 0 0 0", "time-machine: 1 1 1"], done.stderr
 
 
 @on_leader

@@ -28,6 +28,7 @@ cdef class Inbox:
     cdef int64_t add(self, Span message_id, Span secret, Span table, Span entries) except -1
     cdef bint is_closed(self) noexcept
     cdef bint is_empty(self) noexcept
+    cdef bint is_taken(self, int64_t number) noexcept
     # Returns False if the leader has certainly not appended the message with this number, and never will.
     cdef bint may_be_taken(self, int64_t number) noexcept
 

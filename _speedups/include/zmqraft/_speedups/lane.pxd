@@ -1,6 +1,6 @@
 # The memory layout of `Lane` and `Call`, and the methods that thread_lane.pyx and task_lane.pyx use or override.
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from zmqraft._speedups.frames cimport REQUEST_ID_SIZE
 from zmqraft._speedups.inbox cimport Inbox
@@ -27,6 +27,8 @@ cdef class Call:
     # The critical section of the lane protects the rest.
     # The number of the call's message in the inbox, or 0 if no leader can have appended the update.
     cdef readonly int64_t message_number
+    # The same for the first message of its *run*: the messages that the leader appends with no other entry in between.
+    cdef readonly int64_t run_number
     # Valid if the call has its own id, or a message number.
     cdef uint8_t id[REQUEST_ID_SIZE]
     cdef bint is_done
@@ -77,9 +79,10 @@ cdef class Lane:
     cdef int wake(self, bint is_applier) except -1
 
     cdef bint _can_send(self) noexcept
-    cdef int _send_message(self) except -1
+    cdef int _send_message(self, uint32_t seconds) except -1
+    cdef int64_t _run_number_of(self, int64_t message_number) except -1
     cdef Py_ssize_t _message_length(self) except -1
-    cdef int _assign_ids(self, Py_ssize_t count) except -1
+    cdef int _assign_ids(self, Py_ssize_t count, uint32_t seconds) except -1
     cdef int64_t _add_to_inbox(self, Py_ssize_t count, Py_ssize_t size) except -1
     cdef int _finish(self, Call call, outcome) except -1
     cdef int _drop_done(self) except -1
