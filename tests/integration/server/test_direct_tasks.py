@@ -253,6 +253,26 @@ async def test_timeout_has_the_id_that_makes_a_retry_safe(leader: Leader) -> Non
 
 
 @on_leader
+async def test_timeout_does_not_make_later_calls_wait_for_the_state_machine(leader: Leader) -> None:
+    session = leader.peer._client.session
+    while not session.ready or session.request_count:
+        await asyncio.sleep(0.001)
+    leader.machine.may_apply.clear()
+    patient = [leader.begin(b"before")]
+    hasty = leader.begin(b"hasty", timeout=0.05)
+    patient.append(leader.begin(b"after"))
+    with pytest.raises(OutcomeUnknownError):
+        await hasty
+    while not all(request.is_accepted for request in session._requests.values()):
+        await asyncio.sleep(0.001)
+    index = leader.peer.commit_index
+    patient.append(leader.begin(b"later"))
+    await leader.wait_for_commit(index + 1)
+    leader.machine.may_apply.set()
+    assert await asyncio.gather(*patient) == [b"1", b"3", b"4"]
+
+
+@on_leader
 async def test_close_leaves_the_outcome_open(leader: Leader) -> None:
     leader.machine.may_apply.clear()
     call = leader.begin(b"update")
