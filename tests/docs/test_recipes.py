@@ -24,6 +24,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.docs.markdown import blocks_of, code_of
 from support.process import Process
 from zmqraft import KeyValue, Peer
+from zmqraft.testing import LocalCluster
 
 ROOT = Path(__file__).parents[2]
 PEERS = "abc"
@@ -115,6 +116,23 @@ def test_shared_state(cluster: ScriptCluster) -> None:
     assert [request("POST", address, "/votes/tea") for address in hosts.values()] == [13, 14]
     for address in hosts.values():
         wait_for(lambda address=address: request("GET", address, "/votes") == {"tea": 14}, "the votes")
+
+
+def test_lifespan_delivers_the_events_of_a_server_that_stops_during_an_outage(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    source = (ROOT / "examples/fastapi_producer.py").read_text(encoding="utf-8")
+    (tmp_path / "app.py").write_text(source.replace("timeout=10", "timeout=1000"))
+    with LocalCluster(size=1) as local:
+        peer_id = local.leader().id
+        local.crash(peer_id)
+        command = (sys.executable, "-m", "uvicorn", "app:app", "--port", str(port))
+        with Process(*command, cwd=tmp_path, env={"ZMQRAFT_CONFIG": str(local.config)}) as server:
+            request("POST", f"127.0.0.1:{port}", "/events/tea")
+            server.terminate()
+            server.wait_logged("Waiting for application shutdown")
+            local.restart(peer_id)
+            server.finish()
+        assert [entry.data for entry in local.client().request_entries(0) if entry.is_state] == [b"tea"]
 
 
 def test_feature_flags(cluster: ScriptCluster) -> None:

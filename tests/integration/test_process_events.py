@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -157,8 +157,10 @@ def interrupt(call: Callable[[], object], number: int, handler: Callable[[], obj
             sys.settrace(None)
             outcome.set_result(None)
 
-    threading.Thread(target=run, daemon=True).start()
-    with contextlib.suppress(ClosedError):
+    # Handlers run only in the main thread, but there a deadlock would block the test.
+    thread = threading.Thread(target=run, daemon=True)
+    with patch("threading.main_thread", lambda: thread), contextlib.suppress(ClosedError):
+        thread.start()
         outcome.result(WAIT_TIMEOUT_S)
     return next(points) > number
 

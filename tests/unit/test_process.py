@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 import zmqraft
+from zmqraft import _process
 from zmqraft._process import WeakHooks
 
 #: For each row of the table, the calls that have its effect, and the modules that make them.
@@ -20,7 +25,7 @@ EFFECTS = {
     "garbage collector": (["gc.disable(", "gc.freeze(", "gc.set_threshold("], {"_process"}),
     "C's `rand()`": (["srand("], {"binding"}),
     "logging": (["addFilter(", "filters.insert("], {"_logging", "server"}),
-    "exit": (["atexit.register"], {"_logging", "_process", "connection", "peer"}),
+    "exit": (["atexit.register"], {"_logging", "_process", "connection", "peer", "tracking"}),
 }
 
 
@@ -33,6 +38,17 @@ def test_side_effects_are_documented() -> None:
         assert f"\n| {row} |" in guide
         callers = [path.stem for path, source in sources.items() if any(call in source for call in calls)]
         assert sorted(callers) == sorted(modules), row
+
+
+def test_only_the_main_thread_searches_its_stack_for_a_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each waiting thread asks several times per second, and the search holds the GIL."""
+    arguments_of = Mock(return_value=[])
+    monkeypatch.setattr(_process, "_arguments_of", arguments_of)
+    with ThreadPoolExecutor(1) as pool:
+        assert not pool.submit(_process.in_signal_handler).result()
+    assert not arguments_of.called
+    assert not _process.in_signal_handler()
+    assert arguments_of.called
 
 
 def test_hooks_run_only_for_live_owners() -> None:

@@ -154,8 +154,8 @@ ENDINGS = {
     "interrupt": (None, -signal.SIGINT, "3 update(s)", "3 submitted update(s)"),
     "close": (0, 1, "ProducerError", "RequestTimeoutError"),
     "close in hook": (0, 0, "ProducerError", "RequestTimeoutError"),
-    "unclosed": (0, 0, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
-    "send in hook": (0, 0, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
+    "unclosed": (0, 120, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
+    "send in hook": (0, 120, "exits with 3 update(s)", "stops with 3 submitted update(s)"),
     "signal": (None, -signal.SIGTERM, "", ""),
 }
 #: These need the writer's event loop, which has ended before the hooks run.

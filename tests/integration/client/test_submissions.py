@@ -22,6 +22,7 @@ from support.clusters.local_cluster import SECRET, cluster_settings, free_url, w
 from support.command import WAIT_TIMEOUT_S
 from support.network.fake_peers import fake_peers, numbers
 from support.process import run_program, run_python
+from support.trackers import bare_tracker
 from zmqraft._logging import LOG_QUEUE
 from zmqraft._process import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.api import PeerHandle, StateMachineBase
@@ -147,7 +148,7 @@ def test_close_raises_only_for_a_lost_update_that_was_pending() -> None:
             return True
 
     for errors in ([CommandError("rejected")], [CommandError("rejected"), DiskFullError("pending")]):
-        tracker = submissions.Submissions("client", lambda _: None)
+        tracker = bare_tracker()
         tracker.track(submissions.SubmittedFuture(tracker)).set_exception(DiskFullError("earlier"))
         pending = [(tracker.track(submissions.SubmittedFuture(tracker)), error) for error in errors]
         with pytest.raises(DiskFullError, match="pending") if len(errors) > 1 else contextlib.nullcontext():
@@ -196,7 +197,7 @@ def test_block_waits_after_exception(submitter: Submitter, error: BaseException)
 def test_unretrieved_error_is_raised_or_logged(
     warnings: Callable[[], list[str]], status: int, raised: type[BaseException]
 ) -> None:
-    tracker = submissions.Submissions("client", lambda _: None)
+    tracker = bare_tracker()
     future = tracker.track(submissions.SubmittedFuture(tracker))
     future.set_exception(CommandError("rejected"))
     with pytest.raises(CommandError) if raised is CommandError else contextlib.nullcontext():
@@ -208,7 +209,7 @@ def test_unretrieved_error_is_raised_or_logged(
 @pytest.mark.quick("False")
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_lost_update_comes_before_command_error(is_dropped: bool) -> None:
-    tracker = submissions.Submissions("client", lambda _: None)
+    tracker = bare_tracker()
     futures = []
     for error in (CommandError("rejected"), DiskFullError("full"), CommandError("rejected")):
         futures.append(tracker.track(submissions.SubmittedFuture(tracker)))
@@ -259,7 +260,7 @@ class VirtualWait:
     def __init__(self, interruption: BaseException | None = None) -> None:
         self.now = 0.0
         self._interruptions = [interruption] if interruption else []
-        self._tracker = submissions.Submissions("client", lambda _: None)
+        self._tracker = bare_tracker()
         self._future = self._tracker.track(submissions.SubmittedFuture(self._tracker))
 
     def set(self) -> None:
@@ -518,7 +519,7 @@ multiprocessing.get_context("fork").Process(target=produce).start()
 
 
 def test_exit_waits_while_updates_finish_but_only_briefly_for_later_ones() -> None:
-    tracker = submissions.Submissions("client", lambda _: None)
+    tracker = bare_tracker()
     futures = [tracker.track(submissions.SubmittedFuture(tracker)) for _ in range(100)]
 
     class SlowCluster:
@@ -544,7 +545,7 @@ def test_exit_waits_while_updates_finish_but_only_briefly_for_later_ones() -> No
 
 @pytest.mark.quick
 def test_only_one_dropped_error_is_kept() -> None:
-    tracker = submissions.Submissions("client", lambda _: None)
+    tracker = bare_tracker()
     references = []
     for _ in range(100):
         error = CommandError("rejected")

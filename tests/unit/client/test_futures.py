@@ -23,6 +23,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from support.trackers import bare_tracker
 from zmqraft.client.io import io_thread
 from zmqraft.client.io.io_thread import RequestFuture
 from zmqraft.client.io.submissions import Submissions, SubmittedFuture
@@ -93,7 +94,7 @@ def test_python_has_added_nothing_to_future() -> None:
 def test_behaves_like_a_standard_future(endings: Sequence[str]) -> None:
     expected = transcript(PlainFuture(), endings)
     assert transcript(RequestFuture(), endings) == expected
-    with closing(Submissions("client", lambda _: None)) as tracker:
+    with closing(bare_tracker()) as tracker:
         assert transcript(tracker.track(SubmittedFuture(tracker)), endings) == expected
 
 
@@ -153,7 +154,7 @@ def test_asyncio_can_wrap_it() -> None:
         assert wrapped[2].cancelled()
         assert futures[3].cancelled()
 
-    with closing(Submissions("client", lambda _: None)) as tracker:
+    with closing(bare_tracker()) as tracker:
         asyncio.run(scenario(tracker))
 
 
@@ -162,7 +163,7 @@ def test_asyncio_can_wrap_it() -> None:
     [("result", (True, False, 1, None)), ("error", (True, False, None, ERROR)), ("cancel", (True, True, None, None))],
 )
 def test_snapshot_retrieves_only_an_outcome(ending: str, expected: tuple[object, ...]) -> None:
-    with closing(Submissions("client", lambda _: None)) as tracker:
+    with closing(bare_tracker()) as tracker:
         future = tracker.track(SubmittedFuture(tracker))
         assert future._get_snapshot() == (False, False, None, None)
         assert not future.is_retrieved
@@ -173,7 +174,7 @@ def test_snapshot_retrieves_only_an_outcome(ending: str, expected: tuple[object,
 
 @pytest.mark.parametrize("method", ["result", "exception"])
 def test_wait_that_times_out_retrieves_no_error(method: str) -> None:
-    with closing(Submissions("client", lambda _: None)) as tracker:
+    with closing(bare_tracker()) as tracker:
         future = tracker.track(SubmittedFuture(tracker))
         assert outcome_of(getattr(future, method), 0) is TimeoutError
         future.set_exception(ValueError("rejected"))

@@ -277,6 +277,7 @@ class Lifecycle:
     def begin_stop(self) -> None:
         """Make a running peer stop, without waiting for that."""
         self.is_closing = True
+        self.platform.host.local_updates.submissions.abandon()
         self.platform.wake()
 
     def stop(self) -> None:
@@ -287,6 +288,7 @@ class Lifecycle:
             thread = self._thread
             platform = self._platform
         if platform is not None:
+            platform.host.local_updates.submissions.abandon()
             platform.wake()
         if thread is None:
             # The peer was never started, so it has no thread that would release its resources.
