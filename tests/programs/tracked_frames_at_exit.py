@@ -1,6 +1,7 @@
 """Queue tracked frames, and print how many arrive intact in an exit hook and during the finalization."""
 
 import atexit
+import ctypes
 import os
 
 COUNT = 100
@@ -36,4 +37,6 @@ receiver.bind("inproc://frames")
 sender.connect("inproc://frames")
 for _ in range(2 * COUNT):
     sender.send(zmq.Frame(b"x" * SIZE, track=True, copy=False, copy_threshold=0), copy=False, track=True)
+# pyzmq must not close these before the finalizer has run.
+ctypes.pythonapi.Py_IncRef(ctypes.py_object((sender, receiver)))
 finalizer = Finalizer()
