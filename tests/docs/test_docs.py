@@ -61,8 +61,10 @@ def test_links_resolve(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_headings_are_unique(page: Path) -> None:
-    """The code refers to headings by their text."""
-    assert len(set(headings(page))) == len(headings(page))
+    """The code refers to headings by their text. Each version in the changelog has the same ones."""
+    for part in prose(page).split("\n## ") if page.name == "CHANGELOG.md" else [prose(page)]:
+        found = re.findall(r"^#+ (.+)$", part, re.MULTILINE)
+        assert len(set(found)) == len(found)
 
 
 def test_source_references_resolve() -> None:
