@@ -85,6 +85,11 @@ with suppress(TimeoutError): future.result(0.01)
 #: Programs that know what has become of their updates.
 NOTICED = {
     "flush timeout": "producer = sending()\nwith suppress(ZmqRaftError): producer.flush(0.01)",
+    "send timeout": """
+producer = ZmqRaftProducer(URL, in_flight_max=1)
+with suppress(ZmqRaftError):
+    while True: producer.send(b"event", timeout=0.01)
+""",
     "asyncio timeout": """
 async def main():
     producer = zmqraft.asyncio.ZmqRaftProducer(URL)

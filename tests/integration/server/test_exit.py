@@ -48,6 +48,18 @@ socket.send(frames[0], copy=False)
     assert (result.returncode, result.stderr) == (0, "")
 
 
+def test_finalizer_that_creates_a_frame_does_not_block_the_exit(tmp_path: Path) -> None:
+    code = """
+import zmq, zmqraft.server.transport.tracking
+class Goodbye:
+    def __del__(self, Frame=zmq.Frame):
+        Frame(b"x", copy=False, copy_threshold=0)
+zmq.Frame(b"x", copy=False, copy_threshold=0)
+kept = Goodbye()
+"""
+    assert run_python(code, tmp_path).returncode == 0
+
+
 def test_import_works_if_pyzmq_renames_its_hook(tmp_path: Path) -> None:
     code = "import zmq.utils.garbage as g; del g.GarbageCollector._atexit; import zmqraft.server.transport.tracking"
     result = run_python(code, tmp_path)
