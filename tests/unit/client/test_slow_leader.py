@@ -104,6 +104,7 @@ class UpdateFuture(RequestFutureBase, Future[int]):
 
 def fill_producer(requester: Requester) -> Callable[[], None]:
     pipeline = Pipeline(requester)
+    pipeline.on_notice()  # Otherwise, its lost updates would change the exit status of pytest.
 
     def fill() -> None:
         while pipeline.try_put((None, b"event")):
