@@ -23,9 +23,9 @@ EVENT_SIZE_MAX = 64 << 10
 PAGE_LENGTH = 100
 
 SCHEMA = """
-CREATE TABLE IF NOT EXISTS events (
+CREATE TABLE events (
     position INTEGER PRIMARY KEY, term INTEGER, stream TEXT, version INTEGER, data TEXT, UNIQUE (stream, version));
-CREATE TABLE IF NOT EXISTS outcomes (id TEXT PRIMARY KEY, digest BLOB, status TEXT, version INTEGER) WITHOUT ROWID;
+CREATE TABLE outcomes (id TEXT PRIMARY KEY, digest BLOB, status TEXT, version INTEGER) WITHOUT ROWID;
 """
 PROJECTION_SCHEMA = """
 CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, balance INTEGER);

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import itertools
 import re
+import shlex
 import shutil
 import sqlite3
 from dataclasses import dataclass
@@ -141,13 +142,41 @@ def test_word_counter_variants() -> None:
 
 
 def test_sqlite_machine() -> None:
-    (block,) = [block for block in blocks("log-layer") if "class Seats" in block]
-    seats = run(block)["Seats"]
-    results = check_state_machine(lambda settings: seats(settings), [b"1A 1B", b"1C 1B", b"1C"])
-    assert results == [b"booked", b"taken", b"booked"]
+    seats = run(blocks("sqlite")[0])["Seats"]
+    bad = [b"[%d]" % 2**63, b'["\\ud800"]', b"\xff", b"1", b'["1D", []]', b"[" * 100_000]
+    updates = [b'["1A", "1B"]', b'["1C", "1B"]', b'["1C"]', *bad]
+    results = check_state_machine(lambda settings: seats(settings), updates, queries=[b""])
+    assert [*map(str, results[3:-1])] == ["expected a JSON array of seats"] * len(bad)
+    assert [*results[:3], results[-1]] == [b"booked", b"taken", b"booked", b"3"]
     for expected in (b"booked", b"taken"):
         with zmqraft.ZmqRaft.local(seats, "data") as peer:
-            assert peer.apply(b"1A", timeout=WAIT_TIMEOUT_S) == expected
+            assert peer.apply(b'["1A"]', timeout=WAIT_TIMEOUT_S) == expected
+
+
+def test_sqlite_migration() -> None:
+    names = run("\n".join(blocks("sqlite")))
+    page = (Path(__file__).parents[2] / "docs/sqlite.md").read_text(encoding="utf-8")
+    priced = b'{"prices": {"2A": 30}}'
+    with LocalCluster(names["Seats"], timeout=WAIT_TIMEOUT_S) as cluster:
+        client = cluster.client()
+        client.apply(b'["1A"]')
+        for peer_id in "abc":
+            cluster.restart(peer_id, names["PricedSeats"])
+        with pytest.raises(zmqraft.CommandError):
+            client.apply(priced)
+        commands = re.findall(r"^ +zmqraft (.*)", page.replace("cluster.yaml", str(cluster.config)), re.MULTILINE)
+        assert [run_command(*shlex.split(command)).returncode for command in commands] == [0, 0]
+        assert client.apply(priced) == b"booked"
+        cluster.crash("c")
+        shutil.rmtree(cluster.machines["c"].path.parents[1])
+        cluster.restart("c")
+        cluster.wait_applied()
+        rows = []
+        for machine in cluster.machines.values():
+            with machine.read() as db:
+                rows.append(db.execute("SELECT seat, price, booked_at FROM booked").fetchall())
+        assert [row[:2] for row in rows[0]] == [("1A", None), ("2A", 30)]
+        assert rows == [rows[0]] * 3
 
 
 def test_storing_outcomes() -> None:
