@@ -99,7 +99,7 @@ class Writer(Connection):
             names = self.select("SELECT name FROM sqlite_temp_master")
             self.catalog = Catalog(temp_objects=frozenset(name.lower() for (name,) in names))
         if self.changed_schemas != {"temp"}:
-            self.command("PRAGMA writable_schema = RESET")
+            self._reload_schema()
             names = self.select("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
             self.catalog = self.catalog._replace(
                 tables=frozenset(name.lower() for (name,) in names),
@@ -109,6 +109,18 @@ class Writer(Connection):
             )
         self.changed_schemas.clear()
         self.expire_statements()
+
+    def _reload_schema(self) -> None:
+        """Undo a change of the schema, after which SQLite reads it again. There is no pragma for that before 3.37."""
+        self.roll_back()
+        self._set_read_only(False)
+        if not self.is_writing:
+            self.open_to = None
+        self.begin()
+        try:
+            self.command('CREATE VIEW "zmqraft: never committed" AS SELECT 1')
+        finally:
+            self.roll_back()
 
     def _has_table_like(self, pattern: str) -> bool:
         return bool(self.select("SELECT 1 FROM sqlite_master WHERE type = 'table' AND upper(sql) LIKE ?", pattern))
