@@ -54,6 +54,7 @@ STEPS = {
         "UPDATE users SET n = 0 RETURNING CASE id WHEN # THEN CAST(x'ff' AS TEXT) END",
         "REPLACE INTO tags VALUES ('t#', #)",
         "SELECT * FROM missing",
+        "SELECT * FROM kept_view",
         "INSERT INTO days VALUES ('2024-02-0#')",
         "INSERT INTO days VALUES ('now')",
         "DELETE FROM days WHERE date(day) = '2024-02-0#'",
@@ -84,6 +85,7 @@ STEPS = {
         "PRAGMA ignore_check_constraints = ON -- connect()",
         "PRAGMA optimize -- ANALYZE",
         "PRAGMA page_count -- query",
+        "PRAGMA wal_checkpoint -- query",
         "PRAGMA defer_foreign_keys = ON -- DEFERRED",
         "COMMIT -- savepoint()",
     ],
@@ -116,7 +118,13 @@ STEPS = {
     ],
 }
 #: A migration has these steps between its statements, if it follows SQLite's procedure for rebuilding a table.
-PROCEDURE = ("PRAGMA foreign_keys = OFF", "BEGIN", "COMMIT", "PRAGMA foreign_keys = ON")
+PROCEDURE = (
+    "PRAGMA foreign_keys = OFF",
+    "BEGIN",
+    "COMMIT",
+    "PRAGMA foreign_keys = ON",
+    "PRAGMA wal_checkpoint(TRUNCATE)",
+)
 SCRIPTS = {
     b"add": ["ALTER TABLE users ADD price DEFAULT 1", "CREATE INDEX prices ON users (price) -- a comment; really\n"],
     b"new": [
@@ -134,7 +142,7 @@ SCRIPTS = {
         "PRAGMA foreign_key_check",
         *PROCEDURE[2:],
     ],
-    b"drop": ["DROP TABLE days"],
+    b"drop": ["DROP TABLE days", PROCEDURE[4]],
     # This depends on the rows, so a retry may succeed.
     b"unique": ["DELETE FROM audit", "CREATE UNIQUE INDEX once ON posts (user)"],
     b"orphans": ["DELETE FROM users WHERE id < 3"],
@@ -180,6 +188,7 @@ def configure(db, *, has_foreign_keys=True):
     """Do what the application does to each connection."""
     db.create_function("double", 1, lambda x: x * 2, deterministic=True)
     db.executescript(f"PRAGMA foreign_keys = {has_foreign_keys}; CREATE TEMP TABLE kept (x)")
+    db.execute("CREATE TEMP VIEW kept_view AS SELECT name FROM tags")
     db.executescript("ATTACH ':memory:' AS other; CREATE TABLE other.t (x)")
     return db
 
@@ -287,7 +296,11 @@ class Plain:
             result = run_entry(data, execute, lambda: _PlainSavepoint(db), [])
         except CommandError as error:
             return ("rejected", str(error))
-        return LEFT_TEMP if db.execute("SELECT 1 FROM sqlite_temp_master WHERE name != 'kept'").fetchall() else result
+        return (
+            LEFT_TEMP
+            if db.execute("SELECT 1 FROM sqlite_temp_master WHERE name NOT GLOB 'kept*'").fetchall()
+            else result
+        )
 
 
 class _Fetched:

@@ -38,6 +38,7 @@ QUERIES = [
     "SAVEPOINT a",
     *(sql for feature in ("refused", "temp", "analyze") for step in model.STEPS[feature] for sql in step.split("|")),
 ]
+QUERIES.remove("PRAGMA wal_checkpoint -- query")  # `cut_power` assumes that the write-ahead log was never synced.
 
 
 def release(schema, scripts, *, has_foreign_keys=True):

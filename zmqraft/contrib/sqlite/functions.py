@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from contextlib import suppress
-from functools import partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final, NoReturn
 
 from zmqraft.contrib.sqlite.connection import Connection
@@ -31,14 +31,22 @@ _DATE_FUNCTIONS: Final = {
 #: The time values that stand for the current time with its milliseconds.
 _SUBSECONDS: Final = ("subsec", "subsecond")
 _TIME_ZONES: Final = ("localtime", "utc")
+_IMPURE_WORDS: Final = frozenset(("now", *_SUBSECONDS, *_TIME_ZONES))
+_IMPURE: Final = object()
 _PEER_FUNCTIONS: Final = ("random", "randomblob", "sqlite_source_id", "sqlite_version")
 _TABLES_AND_INDEXES: Final = "SELECT sql FROM sqlite_master WHERE type IN ('table', 'index') AND sql NOT NULL"
 
 
 def _word(value: object) -> str | None:
     """Return an argument as SQLite compares it with its keywords, or None if it is not text."""
-    text = value.decode("latin-1") if isinstance(value, bytes) else value
-    return text.partition("\0")[0].lower() if isinstance(text, str) and text.isascii() else None
+    if type(value) is bytes:
+        value = value.decode("latin-1")
+    return value.partition("\0")[0].lower() if type(value) is str else None
+
+
+@cache
+def _call_of(name: str, argument_count: int) -> str:
+    return f"SELECT {name}({','.join('?' * argument_count)})"
 
 
 class Functions:
@@ -56,7 +64,8 @@ class Functions:
         self.entry: LogEntry | None = None
         self._writer = writer
         self._empty = empty
-        self._builtins = sqlite3.connect(":memory:", check_same_thread=False)
+        self._builtins = sqlite3.connect(":memory:", check_same_thread=False).cursor()
+        self._cached_date = lru_cache(maxsize=4096, typed=True)(self._pure_date)
         # The result of `_is_stored` by function, for the schema in `_statements`.
         self._stored: dict[str, bool] = {}
         self._statements: list[tuple[str]] = []
@@ -72,7 +81,7 @@ class Functions:
 
     def close(self) -> None:
         """Close the connection that computes the results."""
-        self._builtins.close()
+        self._builtins.connection.close()
 
     def _now(self, pattern: str) -> str:
         return time.strftime(pattern, time.gmtime(None if self.entry is None else self.entry.timestamp))
@@ -89,8 +98,19 @@ class Functions:
             self._refuse(str(error))
 
     def _date(self, name: str, *arguments: object) -> Any:
+        """This may run for each row of a scan, so the usual case comes first."""
         if self.entry is None:
             return self._call_builtin(name, arguments)
+        result = self._cached_date(name, *arguments)
+        return self._impure_date(name, arguments) if result is _IMPURE else result
+
+    def _pure_date(self, name: str, *arguments: object) -> Any:
+        """Return a result that depends only on the arguments, or `_IMPURE`."""
+        if len(arguments) <= _DATE_FUNCTIONS[name].start or not _IMPURE_WORDS.isdisjoint(map(_word, arguments)):
+            return _IMPURE
+        return self._call_builtin(name, arguments)
+
+    def _impure_date(self, name: str, arguments: tuple[object, ...]) -> Any:
         times = _DATE_FUNCTIONS[name]
         values = [*arguments]
         if len(values) == times.start:
@@ -138,7 +158,7 @@ class Functions:
         return count
 
     def _call_builtin(self, name: str, arguments: tuple[object, ...]) -> Any:
-        return self._builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).fetchone()[0]
+        return self._builtins.execute(_call_of(name, len(arguments)), arguments).fetchone()[0]
 
     def _refuse(self, reason: str) -> NoReturn:
         self._writer.deny(reason)  # The module sqlite3 discards the exception of a function.

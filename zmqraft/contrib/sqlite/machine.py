@@ -167,13 +167,11 @@ class SqliteMachine(StateMachineBase):
                 f"{self.path} has tables that are not in the log, so a peer with a new disk would lack them; move the "
                 "file away, and import its rows as updates"
             )
-        frozen = Frozen(self.__name, self.path.parent, is_new=not names)
-        frozen.check("schema", [each.text for each in self.__definitions])
-        frozen.check("pragmas", [f"PRAGMA {name} = {writer.pragma(name)}" for name in _FROZEN_PRAGMAS])
+        self.__frozen = Frozen(self.__name, self.path.parent, is_new=not names)
+        self.__frozen.check("schema", [each.text for each in self.__definitions])
         for name, value in _PRAGMAS.items():
             writer.select(f"PRAGMA {name} = {value}")
         self.__adopt_database()
-        frozen.store()
 
     def __adopt_database(self) -> None:
         """Check the database against the code, and create the tables that it lacks."""
@@ -185,6 +183,9 @@ class SqliteMachine(StateMachineBase):
             writer.finish()
 
     def __end_set_up(self) -> None:
-        """Enforce the rules from now on."""
-        if self.__writer.catalog is None:
-            self.__writer.load_catalog()
+        """Check the settings, which a constructor may have changed too, and enforce the rules from now on."""
+        writer = self.__writer
+        if writer.catalog is None:
+            self.__frozen.check("pragmas", [f"PRAGMA {name} = {writer.pragma(name)}" for name in _FROZEN_PRAGMAS])
+            self.__frozen.store()
+            writer.load_catalog()

@@ -116,7 +116,7 @@ def _judge(action: Action) -> int | None:
         return sqlite3.SQLITE_IGNORE
     if action.code != sqlite3.SQLITE_PRAGMA:
         return None
-    if action.name in ("foreign_keys", "defer_foreign_keys"):
+    if action.name in ("foreign_keys", "defer_foreign_keys", "wal_checkpoint"):
         return sqlite3.SQLITE_IGNORE
     return sqlite3.SQLITE_OK if action.name == "legacy_alter_table" else None
 

@@ -98,6 +98,8 @@ class Loan:
         self._row_factory: Any = reader.row_factory
         self._text_factory = reader.text_factory
         reader.command("BEGIN -- zmqraft")
+        # SQLite notices a change of the schema only when a statement runs, too late for one that it cannot prepare.
+        reader.command("SELECT 1 FROM raft_progress LIMIT 0")
         reader.is_idle = False
         reader.open_to = get_ident()
         return reader

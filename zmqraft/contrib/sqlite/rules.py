@@ -6,6 +6,7 @@ SQLite reports each action of a statement to an authorizer, when it prepares the
 from __future__ import annotations
 
 import sqlite3
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 #: The pragmas whose argument changes only the database, this peer's resources, or nothing. Any other could change what
@@ -20,7 +21,7 @@ _HARMLESS_PRAGMAS: Final = {
 #: The pragmas that write to the database which they name.
 _WRITING_PRAGMAS: Final = {"application_id", "user_version"}
 #: These describe a peer's file or connection, and not the replicated tables.
-_LOCAL_PRAGMAS: Final = {"database_list", "freelist_count", "page_count", "schema_version"}
+_LOCAL_PRAGMAS: Final = {"database_list", "freelist_count", "page_count", "schema_version", "wal_checkpoint"}
 _LOCAL_TABLES: Final = {"dbstat", "sqlite_dbpage", "sqlite_stmt"}
 _OWN_TABLES: Final = {"raft_progress", "raft_migrations"}
 _ROW_WRITES: Final = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
@@ -47,6 +48,9 @@ _OTHER_SCHEMA_CHANGES: Final = {
 #: A savepoint makes FTS5 write the words of earlier entries in the batch, and SQLite counts those writes.
 COUNTER_RULE: Final = "beside a virtual table, {} depends on how a peer has batched the entries; use cursor.rowcount"
 
+#: The arguments of an authorizer: the code of the action, its two details, and the database.
+Report = tuple[int, str | None, str | None, str | None]
+
 
 class Action(NamedTuple):
     """A part of a statement, with its names in lower case."""
@@ -59,8 +63,9 @@ class Action(NamedTuple):
     database: str
 
     @classmethod
-    def of(cls, code: int, first: str | None, second: str | None, database: str | None) -> Action:
-        """Return the action for the arguments of an authorizer."""
+    def of(cls, report: Report) -> Action:
+        """Return the action that SQLite has reported."""
+        code, first, second, database = report
         if code == sqlite3.SQLITE_ALTER_TABLE:
             database = first
         name = second if code in (sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_FUNCTION) else first
@@ -79,7 +84,27 @@ class Catalog(NamedTuple):
     has_deferred_keys: bool = False
 
 
-def changes_schema(action: Action, catalog: Catalog) -> bool:
+class Ruling(NamedTuple):
+    """What the rules say about an action."""
+
+    #: Why it is refused, or None.
+    refusal: str | None
+    #: The database whose schema it may change, or None.
+    changed_schema: str | None = None
+
+
+@lru_cache(maxsize=1024)
+def rule_on(report: Report, catalog: Catalog, is_entry: bool) -> Ruling:
+    """Judge an action of an entry or a query. Each switch between those prepares all statements again."""
+    action = Action.of(report)
+    refusal = _find_lasting_setting(action)
+    if not is_entry:
+        return Ruling(refusal)
+    refusal = refusal or _find_local_dependency(action, catalog) or _find_lost_write(action, catalog)
+    return Ruling(refusal, action.database if _changes_schema(action, catalog) else None)
+
+
+def _changes_schema(action: Action, catalog: Catalog) -> bool:
     """Return whether an action may change the schema, or the statistics that SQLite loads with it."""
     if action.code in _TABLE_CREATIONS:
         # SQLite reports CREATE TABLE IF NOT EXISTS even if that does nothing.
@@ -89,7 +114,7 @@ def changes_schema(action: Action, catalog: Catalog) -> bool:
     return action.code in _OTHER_SCHEMA_CHANGES
 
 
-def find_lasting_setting(action: Action) -> str | None:
+def _find_lasting_setting(action: Action) -> str | None:
     """Return why an action is refused, if it would change what later entries do until this peer restarts."""
     if action.code in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
         return "a restart would undo ATTACH and DETACH; attach databases in connect()"
@@ -100,7 +125,7 @@ def find_lasting_setting(action: Action) -> str | None:
     return f"PRAGMA {action.name} would affect later entries, but not on every peer; set it in connect()"
 
 
-def find_local_dependency(action: Action, catalog: Catalog) -> str | None:
+def _find_local_dependency(action: Action, catalog: Catalog) -> str | None:
     """Return why an entry must not use an action, if its result depends on the peer or the batch."""
     if action.code == sqlite3.SQLITE_FUNCTION and action.name == "changes" and catalog.has_virtual_tables:
         return COUNTER_RULE.format("changes()")
@@ -113,7 +138,7 @@ def find_local_dependency(action: Action, catalog: Catalog) -> str | None:
     return None
 
 
-def find_lost_write(action: Action, catalog: Catalog) -> str | None:
+def _find_lost_write(action: Action, catalog: Catalog) -> str | None:
     """Return why an entry must not use an action, if a restart or a snapshot would lose what it writes."""
     sets_header = action.code == sqlite3.SQLITE_PRAGMA and action.name in _WRITING_PRAGMAS and action.argument
     if not (sets_header or action.code in _ROW_WRITES or action.code in _OTHER_SCHEMA_CHANGES):

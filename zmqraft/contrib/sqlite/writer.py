@@ -9,9 +9,10 @@ from threading import get_ident
 from typing import Any, Final
 
 from zmqraft.contrib.sqlite import rules
-from zmqraft.contrib.sqlite.connection import Connection, is_statement_error
+from zmqraft.contrib.sqlite.connection import Connection, is_statement_error, quote
 from zmqraft.contrib.sqlite.rules import Action, Catalog
 
+_TEMP_VIEWS: Final = "SELECT name, sql FROM sqlite_temp_master WHERE type = 'view'"
 #: Returns the number of rows that a connection has changed since it was opened.
 count_changes: Final[Callable[[sqlite3.Connection], int]] = vars(sqlite3.Connection)["total_changes"].__get__
 
@@ -41,6 +42,7 @@ class Writer(Connection):
         self.earlier_changes = 0
         self.is_writing = False
         self._is_read_only = False
+        self._temp_views: list[tuple[str, str]] = []
         self.open_to = get_ident()  # `SqliteMachine.connect` may write, for example to create a TEMP view.
 
     @contextmanager
@@ -98,8 +100,10 @@ class Writer(Connection):
         if self.catalog is None:
             names = self.select("SELECT name FROM sqlite_temp_master")
             self.catalog = Catalog(temp_objects=frozenset(name.lower() for (name,) in names))
+            self._temp_views = self.select(_TEMP_VIEWS)
         if self.changed_schemas != {"temp"}:
             self._reload_schema()
+            self._restore_temp_views()
             names = self.select("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
             self.catalog = self.catalog._replace(
                 tables=frozenset(name.lower() for (name,) in names),
@@ -121,6 +125,14 @@ class Writer(Connection):
             self.command('CREATE VIEW "zmqraft: never committed" AS SELECT 1')
         finally:
             self.roll_back()
+
+    def _restore_temp_views(self) -> None:
+        """ALTER TABLE rewrites the views of `SqliteMachine.connect`, but a restart brings their first text back."""
+        current = self.select(_TEMP_VIEWS)
+        for name, statement in self._temp_views:
+            if (name, statement) not in current:
+                self.command(f"DROP VIEW temp.{quote(name)}")
+                self.command(statement.replace("CREATE", "CREATE TEMP", 1))
 
     def _has_table_like(self, pattern: str) -> bool:
         return bool(self.select("SELECT 1 FROM sqlite_master WHERE type = 'table' AND upper(sql) LIKE ?", pattern))
@@ -161,18 +173,17 @@ class Writer(Connection):
     def judge(self, action: int, first: str | None, second: str | None, database: str | None) -> int:
         if self.catalog is None:
             return super().judge(action, first, second, database)
-        part = Action.of(action, first, second, database)
-        if self.overrule is not None and (verdict := self.overrule(part)) is not None:
+        report = (action, first, second, database)
+        if self.overrule is not None and (verdict := self.overrule(Action.of(report))) is not None:
             return verdict
-        reason = rules.find_lasting_setting(part)
-        if not self._is_read_only:
-            reason = reason or rules.find_local_dependency(part, self.catalog)
-            reason = reason or rules.find_lost_write(part, self.catalog)
-            if rules.changes_schema(part, self.catalog):
-                self.changed_schemas.add(part.database)
-            if action == sqlite3.SQLITE_SAVEPOINT:
-                self.has_raw_savepoints = True
-        return super().judge(action, first, second, database) if reason is None else self.deny(reason)
+        ruling = rules.rule_on(report, self.catalog, not self._is_read_only)
+        if ruling.refusal is not None:
+            return self.deny(ruling.refusal)
+        if ruling.changed_schema is not None:
+            self.changed_schemas.add(ruling.changed_schema)
+        if action == sqlite3.SQLITE_SAVEPOINT and not self._is_read_only:
+            self.has_raw_savepoints = True
+        return super().judge(action, first, second, database)
 
     @property
     def total_changes(self) -> int:
