@@ -278,11 +278,12 @@ def test_plain_log_with_copies_is_not_healed_by_a_snapshot(healthy: Cluster) -> 
 def test_one_divergence_is_one_problem(healthy: Cluster) -> None:
     (one,) = findings(healthy, "a", diverged={"leader": [5, 9], "b": [7, 12]})
     assert one.peers == ("a", "b", "leader")
-    assert "a returned other results than b and leader, first for the entries 5 to 9" in one.message
+    assert "first for the entries 5 to 9. Results differed between a and b, and between a and leader." in one.message
+    assert "never with each other" in one.message
     leader, *others = healthy.peers
     alarmed = replace(leader, status={**leader.status, "diverged": {"a": [5, 9], "b": [5, 9]}})
     (each,) = findings(replace(healthy, peers=[alarmed, *others]), "a", diverged={"b": [5, 9]})
-    assert "a, b and leader returned different results" in each.message
+    assert "between a and b, and between a and leader, and between b and leader." in each.message
 
 
 def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
