@@ -113,6 +113,8 @@ class Dashboard:
                 for each in findings
             ],
             "jobs": self._jobs,
+            # The sample of the first probe is empty, because it has nothing to compare with.
+            "isFirstProbe": not self._previous.probed_at,
             "sample": self._throughput() | self._commit_latency(),
         }
 

@@ -153,5 +153,7 @@ const show = (event, elapsed) => {
   fill("jobs", ...Object.entries(jobs).map(([path, backlog]) => item("", path, backlog)));
   byId("jobs").parentNode.hidden = !Object.keys(jobs).length;
   showLeaderChanges(event);
+  // The stream may have moved to another worker of the application, which has no rates yet. That is no gap.
+  if (event.isFirstProbe && isKnown(elapsed)) return;
   addSample(event.sample, leader, !isKnown(elapsed));
 };

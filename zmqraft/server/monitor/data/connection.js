@@ -4,7 +4,7 @@
 
 // Updates arrive every second. After this long without one, the page no longer vouches for the cluster.
 const STALE_S = 8;
-// A connection that has been silent for this long is replaced. That restarts the probe, so it must outlast a slow one.
+// A connection that has been silent for this long is replaced. That can restart the probe, so it must outlast a slow one.
 const SILENT_S = 20;
 const RETRY_S = 2;
 // The address of each member's dashboard is looked up this often. A failed lookup is repeated after RETRY_S, and then
@@ -102,11 +102,20 @@ const onError = () => {
   showOffline(isRefused ? "This monitor is unavailable, or has too many viewers" : "This peer is not responding");
 };
 
-const connect = () => {
+const openStream = (url) => {
   events?.close();
-  events = new EventSource("cluster");
-  events.addEventListener("message", onEvent);
-  events.addEventListener("error", onError);
+  events = new EventSource(url);
+  events.onmessage = onEvent;
+  events.onerror = onError;
+  // A mounted monitor ends each response soon, so that its application can exit. The browser reports that as an error.
+  // Waiting for that error lets the next request reuse the connection.
+  events.addEventListener("end", ({ data }) => {
+    events.onerror = () => openStream(`cluster?since=${data}`);
+  });
+};
+
+const connect = () => {
+  openStream("cluster");
   connectedAt = now();
 };
 
