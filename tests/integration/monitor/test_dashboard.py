@@ -108,6 +108,7 @@ def test_removed_member_cannot_tell_the_state(tmp_path: Path) -> None:
             remove = ("member", "remove", "-c", tmp_path / "cluster.yaml", "--timeout", str(WAIT_TIMEOUT_S), "c")
             assert run_command(*remove).returncode == 0
             assert_state_is_unknown(page)
+            page.wait_for("This peer may have been removed")
             page.assert_legible("removed")
 
 
@@ -136,6 +137,7 @@ def test_lost_quorum_counts_only_members_and_has_its_remedy_on_top(tmp_path: Pat
         peers["c"].close()
         page.wait_for("No quorum: 1 of 3 members are up.", "Unavailable")
         assert page.texts("#remedy")[0].startswith("Restart b and c with the existing data.")
+        assert "needs free space" in page.texts("#remedy")[0]
         assert "until a leader is elected" not in page.text()
         page.resize(*PHONE)
         assert page.run("byId('remedy').getBoundingClientRect().bottom") < PHONE[1]

@@ -22,6 +22,8 @@ from zmqraft.utils.monitor import REPAIRING, PeerResponse
 CONTACT_AGE_MAX_S: Final = 3.0
 #: Recovery is only a last resort, because it would split the cluster if the missing members were merely unreachable.
 _LAST_RESORT: Final = "Only if that data is permanently lost, see: zmqraft data recover --help"
+#: A full disk closes a peer's port, so a probe cannot tell such a peer from a stopped one.
+_MAY_NEED_SPACE: Final = "A peer whose disk is full needs free space first."
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
 #: After these failures, the host has responded, but no working peer has. Only a rejecting firewall could fake that.
 _DOWN: Final = (Failure.REFUSED, Failure.LOST, Failure.NO_HANDSHAKE, Failure.HUNG_UP)
@@ -156,7 +158,7 @@ def _explain_quorum_loss(cluster: Cluster, missing: list[str], *, is_split: bool
             "The cluster may work without this host, so first run zmqraft doctor on another one. If it agrees, restart "
             f"{names(unseen)} with the existing data. {_LAST_RESORT}",
         )
-    restart = f"Restart {names(missing)} with the existing data. {_LAST_RESORT}"
+    restart = f"Restart {names(missing)} with the existing data. {_MAY_NEED_SPACE} {_LAST_RESORT}"
     return f"The cluster cannot accept writes: {count}.", _RESOLVE_SPLIT if is_split else restart
 
 
@@ -230,7 +232,7 @@ def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Admission
             f"Start {names(down)}. Only if that is permanently impossible, run: "
             f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
         )
-    return f"Start {names(down)} with the existing data. {_LAST_RESORT}"
+    return f"Start {names(down)} with the existing data. {_MAY_NEED_SPACE} {_LAST_RESORT}"
 
 
 def leader(cluster: Cluster) -> Iterator[Finding]:
