@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
+import math
 import re
 import signal
 import time
@@ -23,8 +25,10 @@ from zmqraft.cli.appender import append_all, read_lines
 from zmqraft.client import bulk
 from zmqraft.client.bulk import BulkProducer
 from zmqraft.client.io.producer import Committed
+from zmqraft.client.io.stalls import ApplyBacklog, Stall
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import OutcomeUnknownError
 from zmqraft.protocol import Protocols
 from zmqraft.testing import LocalCluster
 
@@ -75,8 +79,18 @@ def test_line_that_the_client_refuses_ends_the_input(cluster: LocalCluster) -> N
     content = b"".join([*LINES[:1000], b"x" * (11 << 20), b"\nnever\n"])
     result = run_command("log", "append", "-c", cluster.config, input=content)
     assert (result.returncode, len(result.stdout.splitlines())) == (1, 1000)
-    assert re.fullmatch(rb"zmqraft: the update has \d+ bytes, but data_size_max is \d+\n", result.stderr)
+    report, error = result.stderr.decode().splitlines()
+    assert report == "zmqraft: all lines up to line 1000 are committed, and no later line was sent"
+    assert re.fullmatch(r"zmqraft: line 1001: the update has \d+ bytes, but data_size_max is \d+", error)
     assert printed("log", "read", "-c", cluster.config) == b"".join(LINES[:1000])
+
+
+def test_empty_line_reports_the_lines_before_it(cluster: LocalCluster) -> None:
+    result = run_command("log", "append", "-c", cluster.config, "--chomp", input=b"one\ntwo\n\nnever\n")
+    report, error = result.stderr.decode().splitlines()
+    assert report == "zmqraft: all lines up to line 2 are committed, and no later line was sent"
+    assert (result.returncode, "line 3 is empty" in error) == (1, True)
+    assert printed("log", "read", "-c", cluster.config) == b"one\ntwo\n"
 
 
 def test_line_that_the_leader_refuses_leaves_no_gap(cluster: LocalCluster) -> None:
@@ -85,7 +99,7 @@ def test_line_that_the_leader_refuses_leaves_no_gap(cluster: LocalCluster) -> No
     assert (result.returncode, len(result.stdout.splitlines())) == (1, 50)
     report, error = result.stderr.decode().splitlines()
     assert report == in_doubt("51 to 101")
-    assert "has 3001 bytes" in error
+    assert "line 51: the update has 3001 bytes" in error
     assert printed("log", "read", "-c", cluster.config) == b"".join(LINES[:50])
 
 
@@ -130,34 +144,59 @@ def test_full_disk_is_named_at_the_timeout(scripted: FakePeers) -> None:
     assert re.search("the disk is nearly full. Timed out after 2 s: .* request id", result.stderr.decode())
 
 
-def test_timeout_restarts_with_each_commit_and_after_a_pause_of_the_input(
-    scripted: FakePeers, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def long_waits(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Count each wait of the reader as one second. The mock records these waits."""
+    add_wait = Stall.add_wait
+    waits = Mock(side_effect=lambda stall: add_wait(stall, 1))
+    monkeypatch.setattr(Stall, "add_wait", lambda stall, _: waits(stall))
+    monkeypatch.setattr(bulk, "SIGNAL_CHECK_INTERVAL_S", 0.001)
+    return waits
+
+
+def test_timeout_restarts_with_each_commit_and_ignores_a_pause_of_the_input(
+    scripted: FakePeers, long_waits: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    skipped_s = 0
-    clock = Mock(side_effect=lambda: time.monotonic() + skipped_s)
     committed: list[Committed] = []
+    stalls: list[Stall] = []
+    long_waits.side_effect = stalls.append
 
-    def skip_most_of_the_timeout() -> None:
-        nonlocal skipped_s
-        skipped_s += 600
-        count = clock.call_count
-        wait_for(lambda: clock.call_count > count + 10, "checks of the timeout")
-
-    def commit_slowly(arguments: Frames) -> list[Frames]:
-        wait_for(lambda: len(committed) == len(scripted.log), "the previous index")
-        skip_most_of_the_timeout()
+    def commit_after_a_wait(arguments: Frames) -> list[Frames]:
+        wait_for(lambda: len({*stalls}) > len(scripted.log), "a new stall")
         return [Protocols.REQUEST_UPDATE.encode_response(True, scripted.commit(arguments[0]))]
 
     def chunks() -> Iterator[list[bytes]]:
-        skip_most_of_the_timeout()
+        wait_for(lambda: commits.get.call_count > 10, "idle waits")
+        assert not stalls
         yield LINES[:3]
 
-    scripted["1"].script[b"="] = commit_slowly
-    monkeypatch.setattr(BulkProducer, "_now", clock)
-    monkeypatch.setattr(bulk, "SIGNAL_CHECK_INTERVAL_S", 0.001)
+    scripted["1"].script[b"="] = commit_after_a_wait
     producer = BulkProducer(scripted.urls, secret=SECRET, timeout=1000, rpc_timeout=100)
+    commits = Mock(wraps=producer._commits)
+    monkeypatch.setattr(producer, "_commits", commits)
     append_all(producer, chunks(), None, committed.append)
     assert [index for each in committed for index in each.indexes] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_long_batch_times_out_only_if_the_state_machine_is_stuck(
+    scripted: FakePeers, long_waits: Mock, is_stuck: bool
+) -> None:
+    timeout = 50
+    committed: list[Committed] = []
+    backlog = ApplyBacklog(last_applied=0, commit_index=1, last_index=1, stall_s=timeout if is_stuck else 0)
+
+    def commit_late(arguments: Frames) -> list[Frames]:
+        wait_count = math.inf if is_stuck else 2 * timeout
+        wait_for(lambda: producer.unconfirmed() is not None or long_waits.call_count > wait_count, "a long wait")
+        return [Protocols.REQUEST_UPDATE.encode_response(True, scripted.commit(arguments[0]))]
+
+    scripted["1"].script[b"="] = commit_late
+    producer = BulkProducer(scripted.urls, secret=SECRET, timeout=timeout, rpc_timeout=100)
+    producer._pipeline.ask_backlog = lambda on_backlog: on_backlog(backlog)
+    with pytest.raises(OutcomeUnknownError) if is_stuck else contextlib.nullcontext():
+        append_all(producer, [LINES[:1]], None, committed.append)
+    assert len(committed) == (0 if is_stuck else 1)
 
 
 def test_blocked_output_stops_the_reading(scripted: FakePeers, monkeypatch: pytest.MonkeyPatch) -> None:
