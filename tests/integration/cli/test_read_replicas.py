@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
+import threading
+import time
+from collections.abc import Collection, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,10 +19,13 @@ from support.clusters.variants import Words
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, printed, run_command
 from support.process import running_peer
 from zmqraft import KeyValue, LogEntry, Peer, StateMachineBase
+from zmqraft.cli import alarm
+from zmqraft.cli.options import ClusterAddress
 from zmqraft.config.loading import load_settings
 from zmqraft.errors import CorruptionError
 from zmqraft.monitor import PeerCollector
 from zmqraft.server.monitor.dashboard import Dashboard
+from zmqraft.server.monitor.probe import Cluster
 from zmqraft.server.monitor.source import PeerHealth, source_of
 from zmqraft.server.runtime.peer import ZmqRaft
 
@@ -140,7 +147,7 @@ def test_diverged_replica_has_its_own_alarm_until_it_is_resynced(config: Path) -
         assert (count(d), d.query(WORD, stale=True, timeout=WAIT_TIMEOUT_S)) == (b"1", b"2")
         (finding,) = (each for each in records("doctor", "-c", config) if "diverged" in each["problem"])
         assert (finding["problem"], finding["peers"]) == ("diverged read replica", ["d"])
-        assert "resync only this read replica" in finding["remedy"]
+        assert "resync only this read replica" in finding["remedy"].partition("zmqraft snapshot")[2]
         board = Dashboard()
         board.update(source_of(a).probe(WAIT_TIMEOUT_S))
         assert {each["id"]: each.get("divergedFrom") for each in board.to_json()["members"]} == {"a": None, "d": "a"}
@@ -160,6 +167,69 @@ def test_diverged_replica_has_its_own_alarm_until_it_is_resynced(config: Path) -
         wait_for(lambda: d.status()["resultsMatched"], "the comparison")
         wait_for(lambda: run_command(*check).stderr == b"", "a check that includes the replica")
         assert (run_command(*check).returncode, d.status()["diverged"]) == (0, {})
+
+
+def test_diverged_replica_keeps_its_data_without_a_leader(config: Path) -> None:
+    authorize(config)
+    with SteadyCluster() as cluster:
+        a = cluster.add(load_settings(config, id="a"), Balance(1))
+        d = cluster.add(load_settings(config, id="d"), Balance(2))
+        a.apply(WORD, timeout=WAIT_TIMEOUT_S)
+        wait_for(lambda: d.status()["diverged"], "the alarm")
+        a.close()
+        (finding,) = (each for each in records("doctor", "-c", config) if "diverged" in each["problem"])
+        assert "Keep the data of d" in finding["remedy"]
+        assert "resync" not in finding["remedy"].lower()
+
+
+class SlowChecksum(Balance):
+    """Returns a wrong checksum, once `may_finish` is set."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self.has_begun = threading.Event()
+        self.may_finish = threading.Event()
+
+    def apply(self, entry: LogEntry) -> bytes:
+        self.has_begun.set()
+        self.may_finish.wait(WAIT_TIMEOUT_S)
+        return b"wrong"
+
+
+@pytest.mark.parametrize("responds_late", [False, True])
+def test_check_waits_for_a_busy_replica(config: Path, monkeypatch: pytest.MonkeyPatch, responds_late: bool) -> None:
+    authorize(config)
+    machine = SlowChecksum()
+    clock = Mock(**{"monotonic.return_value": 0, "sleep": time.sleep})
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
+    probe = ClusterAddress.probe_with_spares
+
+    def probe_in_virtual_time(address: ClusterAddress, awaited_ids: Collection[str] = ()) -> Cluster:
+        """Let the checksum take ten seconds. No time passes before or after it."""
+        assert time.monotonic() < deadline
+        is_busy = machine.has_begun.is_set() and not machine.may_finish.is_set()
+        clock.monotonic.return_value += is_busy
+        if clock.monotonic() >= 10:
+            machine.may_finish.set()
+        if is_busy and responds_late and "d" not in awaited_ids:
+            return replace(address.probe(), probed_at=clock.monotonic())
+        return replace(probe(address, ["d"]), probed_at=clock.monotonic())
+
+    monkeypatch.setattr(alarm, "time", clock)
+    monkeypatch.setattr(ClusterAddress, "probe_with_spares", probe_in_virtual_time)
+    with SteadyCluster() as cluster:
+        cluster.add(load_settings(config, id="a"), Balance(1))
+        count(cluster.add(load_settings(config, id="d"), machine))
+        result = run_command("alarm", "check", "-c", config, *TIMEOUT, "checksum")
+        machine.may_finish.set()
+    assert (result.returncode, b"The read replica d has diverged" in result.stdout) == (1, True), result
+
+
+def test_check_names_a_silent_spare(config: Path) -> None:
+    with SteadyCluster() as cluster:
+        cluster.add(load_settings(config, id="a"), Balance(1))
+        result = run_command("alarm", "check", "-c", config, *TIMEOUT, "checksum")
+    assert (result.returncode, b"no response from d" in result.stderr) == (0, True), result
 
 
 @pytest.mark.quick
