@@ -64,9 +64,9 @@ def test_page_matches_examples(name: str) -> None:
     programs = [block for block in blocks_of(page) if block.language == "python"]
     captions = [re.search(r"\n`examples/([\w/]+\.py)`:\n\n\Z", program.before) for program in programs]
     shown = [(caption[1], program.code) for caption, program in zip(captions, programs, strict=True) if caption]
-    # Some snippets are not files. test_fragments.py, test_shutdown.py, test_streaming.py and
+    # Some snippets are not files. test_django_jobs.py, test_fragments.py, test_shutdown.py, test_streaming.py and
     # simulation/test_calls.py run them.
-    snippet_counts = {"log-layer": 4, "log-clients": 5, "log-subscribers": 1}
+    snippet_counts = {"django": 2, "log-layer": 4, "log-clients": 5, "log-subscribers": 1}
     assert len(shown) == len(programs) - snippet_counts.get(name, 0)
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
