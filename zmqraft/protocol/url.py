@@ -17,8 +17,9 @@ _WILDCARD = "*"
 _PORT_MAX = 65535
 #: One dot-separated part of a host name, as in RFC 1123. Underscores are allowed too, because containers use them.
 _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
-#: Labels separated by dots. The lookahead limits the whole name to 253 characters.
-_HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\Z")
+#: Labels separated by dots. The lookahead limits the name to 253 characters, plus a final dot. That dot is part of the
+#: canonical form, because it keeps the resolver from trying its search domains.
+_HOST_NAME = re.compile(rf"(?=.{{1,253}}\.?\Z){_LABEL}(\.{_LABEL})*\.?\Z")
 _LOOKS_LIKE_IPV4 = re.compile(r"[0-9.]+\Z")
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _KEY = re.compile(r"key=([0-9a-fA-F]{64}|none)\Z")
@@ -119,7 +120,7 @@ def is_loopback(url: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
-        return host == "localhost"
+        return host in ("localhost", "localhost.")
 
 
 def _parse_tcp(text: str) -> tuple[str, int]:

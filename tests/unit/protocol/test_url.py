@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol.url import parse_bind_url, parse_url, urls_with_keys
+from zmqraft.protocol.url import is_loopback, parse_bind_url, parse_url, urls_with_keys
+
+LONGEST_NAME = ".".join(["x"] * 127)
 
 
 @pytest.mark.parametrize(
@@ -14,6 +16,8 @@ from zmqraft.protocol.url import parse_bind_url, parse_url, urls_with_keys
         ("tcp://127.0.0.1:9000", "tcp://127.0.0.1:9000"),
         ("127.0.0.1", "tcp://127.0.0.1:8047"),
         ("TCP://Node-1.Example:65535", "tcp://node-1.example:65535"),
+        ("Raft.Example.:1", "tcp://raft.example.:1"),
+        (f"{LONGEST_NAME}.:1", f"tcp://{LONGEST_NAME}.:1"),
         ("raft_1:1", "tcp://raft_1:1"),
         ("localhost:08047", "tcp://localhost:8047"),
         ("[::1]", "tcp://[::1]:8047"),
@@ -47,6 +51,9 @@ def test_normalizes_url(text: str, url: str) -> None:
         ("a\n", "is not a valid host name"),
         ("-a", "is not a valid host name"),
         ("a..b", "is not a valid host name"),
+        ("a..", "is not a valid host name"),
+        ("*.", "is not a valid host name"),
+        (f"x{LONGEST_NAME}", "is not a valid host name"),
         ("x" * 64, "is not a valid host name"),
         (".".join(["x" * 63] * 4), "is not a valid host name"),
         ("300.0.0.1", "300"),
@@ -91,3 +98,7 @@ def test_configured_urls_with_keys_take_precedence() -> None:
         "d": "tcp://d:1?key=none",
     }
     assert urls_with_keys(members.items(), {"a": "a:1"}) == members
+
+
+def test_localhost_with_final_dot_is_loopback() -> None:
+    assert is_loopback(parse_url("localhost."))
