@@ -19,6 +19,7 @@ from typing import Any
 from unittest import mock
 
 from zmqraft.cli import main
+from zmqraft.cli.signals import stop_signals
 
 #: The timeout of every wait. It only detects hangs, so it is long enough for slow machines.
 WAIT_TIMEOUT_S = 60.0
@@ -30,7 +31,7 @@ def run_command(*arguments: str | Path, input: bytes = b"") -> subprocess.Comple
     """Run ``zmqraft`` in this process, which is much faster than starting a child process."""
     root = logging.getLogger()
     log_handlers, log_level = root.handlers[:], root.level
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    handlers = {number: signal.getsignal(number) for number in stop_signals()}
     with contextlib.ExitStack() as stack:
         # The command needs streams with file descriptors.
         files = [stack.enter_context(tempfile.TemporaryFile()) for _ in range(3)]

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from zmqraft._process import restore_default_action
+from zmqraft.cli.signals import exit_at_once, stop_signals
 
 __all__ = ["main"]
 
@@ -26,8 +27,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if is_server:
         # Importing the server can take a second, and only then does `run_peer` install its signal handlers. Until
         # then, a signal must end the process with the status of a clean shutdown.
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda *_: os._exit(0))
+        for number in stop_signals():
+            signal.signal(number, exit_at_once)
     elif arguments is None and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         restore_default_action(signal.SIGTERM)  # As process 1 of a container, the command would ignore the signal.
     try:

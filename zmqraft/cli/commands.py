@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextvars
 import difflib
 import importlib
 import sys
+import traceback
 from collections.abc import Sequence
 
 import click
 
-from zmqraft.cli.output import Output, describe_version, discard_output, print_error
+from zmqraft.cli.output import IS_LOG_JSON, Output, describe_version, discard_output, print_error
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 
 _STATUS_FAILED = 1
@@ -106,6 +108,18 @@ def zmqraft_group() -> None:
 
 def run_command(arguments: Sequence[str] | None) -> int:
     """Run a command and return its exit status. Errors are printed as one line on standard error."""
+    # What a command sets, such as its log format, must not apply to the console's next command.
+    context = contextvars.copy_context()
+    try:
+        return context.run(_run_command, arguments)
+    except Exception:
+        if not context.get(IS_LOG_JSON):
+            raise
+        context.run(print_error, traceback.format_exc().rstrip())
+        return _STATUS_FAILED
+
+
+def _run_command(arguments: Sequence[str] | None) -> int:
     stdout = sys.stdout
     try:
         status = zmqraft_group.main(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import secrets
 import shutil
 import signal
@@ -340,10 +341,12 @@ class _DemoCluster:
     def launch(self, peer_id: str) -> None:
         """Start a peer. Does not wait until it is ready."""
         command = [sys.executable, "-m", "zmqraft", *self._command, "-c", str(self._config), peer_id]
+        # The peer would refuse the data directory of the user's own cluster.
+        environment = os.environ | {"ZMQRAFT_DATA_DIR": ""}
         with self._file(peer_id, "out").open("wb") as output, self._file(peer_id, "err").open("wb") as log:
             # A separate session shields the peer from Ctrl-C; the demo handles the signal and stops its peers.
             self._processes[peer_id] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, env=environment, start_new_session=True
             )
 
     def _file(self, peer_id: str, suffix: str) -> Path:

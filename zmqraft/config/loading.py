@@ -105,6 +105,52 @@ def settings_from_env(**overrides: str | None) -> Settings:
         return _peer_settings(mapping, **overrides)
 
 
+def check_data_dir_variable(settings: Settings) -> None:
+    """Check that ``ZMQRAFT_DATA_DIR``, if it is set, agrees with the settings.
+
+    Ignoring the variable would keep the data off the volume that it names. Following it would abandon existing data.
+
+    Raises:
+        ConfigurationError: The variable gives another directory.
+    """
+    value = os.environ.get("ZMQRAFT_DATA_DIR")
+    if not value:
+        return
+    parent = Path(os.path.expanduser(value)).absolute()
+    named = parent / settings.id
+    configured = settings.data.directory
+    # With or without the id, the data is where the variable asks for it.
+    if _is_same_directory(named, configured) or _is_same_directory(parent, configured):
+        return
+    has_configured_data = os.path.isfile(settings.data.raft_path)
+    has_named_data = os.path.isfile(named / settings.data.raft_path.name)
+    use_named = f"set data.path to {parent}, with data.appendIdToPath"
+    if has_configured_data and has_named_data:
+        advice = f"Both have data. If that in {configured} is current, unset the variable. Otherwise, {use_named}"
+    elif has_configured_data:
+        advice = f"Its data is in {configured}. Unset the variable, or move the data to {named} and {use_named}"
+    elif has_named_data:
+        advice = f"Its data is in {named}. Move the data to {configured} and unset the variable, or {use_named}"
+    else:
+        advice = f"Neither has data yet. Unset the variable, or {use_named}"
+    raise ConfigurationError(
+        f"ZMQRAFT_DATA_DIR gives peer {settings.id!r} the directory {named}, but the configuration file gives it "
+        f"{configured}. {advice}"
+    )
+
+
+def _is_same_directory(first: Path, second: Path) -> bool:
+    """Return whether two paths lead to one directory, also through links or bind mounts. It need not exist yet."""
+    first = Path(os.path.realpath(first))
+    second = Path(os.path.realpath(second))
+    if first == second:
+        return True
+    try:
+        return first.samefile(second)
+    except OSError:
+        return first.name == second.name and _is_same_directory(first.parent, second.parent)
+
+
 def env_for_clients() -> ClientSettings:
     """Return a client's settings from the environment, or from the file ``ZMQRAFT_CONFIG``."""
     if path := os.environ.get("ZMQRAFT_CONFIG"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Iterator
@@ -10,13 +11,16 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import click
 import pytest
 
 from support.clusters.local_cluster import SECRET, WITH_SECRET
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command, write_config
 from zmqraft import Client, KeyValue, Peer
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
+from zmqraft.cli.options import ClusterAddress, cluster_options
+from zmqraft.config.loading import load_for_clients, read_config_file
 from zmqraft.testing import LocalCluster
 
 
@@ -91,7 +95,7 @@ def test_values_are_separate_lines(store: tuple[Client, Path]) -> None:
     assert result.stdout == b"value\nvalue\n"
 
 
-@pytest.mark.parametrize("line", ["kv put unset", "log append", "alarm check -"])
+@pytest.mark.parametrize("line", ["kv put unset", "kv put unset -", "log append", "alarm check -"])
 def test_command_does_not_read_script_as_data(store: tuple[Client, Path], line: str) -> None:
     client, config = store
     result = run_command("console", "-c", config, input=f"{line}\nquit\n".encode())
@@ -135,3 +139,68 @@ def test_interrupt_ends_piped_commands() -> None:
     with mock.patch("zmqraft.cli.status.status.callback", side_effect=KeyboardInterrupt):
         result = run_command("console", "--url", "tcp://127.0.0.1:1", input=b"status\nhelp\n")
     assert (result.returncode, result.stdout) == (130, b"")
+
+
+@pytest.fixture(scope="module")
+def staging(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Client, Path]]:
+    """Like `store`, with another secret."""
+    directory = tmp_path_factory.mktemp("staging")
+    with Peer.local(KeyValue(), directory), Client.local(directory, timeout=WAIT_TIMEOUT_S) as client:
+        yield client, directory / "zmqraft.json"
+
+
+def test_command_reaches_the_cluster_that_it_names(
+    store: tuple[Client, Path], staging: tuple[Client, Path], tmp_path: Path
+) -> None:
+    sections = {}
+    for name, (client, config) in {"production": store, "staging": staging}.items():
+        client.apply(KeyValue.put, "name", name)
+        sections[name] = dict(read_config_file(config), local=False)
+    both = tmp_path / "both.json"
+    both.write_text(json.dumps(sections))
+    _, other = staging
+    loaded = load_for_clients(other)
+    lines = {
+        "": "production",
+        f"-c {other}": "staging",
+        "--ns staging": "staging",
+        "--ns production": "production",
+        f"-u {loaded.peers[0].url} --secret={loaded.secret.decode()}": "staging",
+        "--timeout 60": "production",
+    }
+    script = "".join(f"kv get name {options}\n" for options in lines)
+    output = printed("console", "-c", both, "--ns", "production", input=script.encode())
+    assert output.decode().split() == [*lines.values()]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("status -c FILE", ("tcp://file:1", b"variable", "variable", 10)),
+        ("status -c FILE -u option:1", ("tcp://option:1", b"variable", "variable", 10)),
+        ("status", ("tcp://console:1", b"console", "console", 7)),
+        ("status -u option:1 --keys option", ("tcp://option:1", b"console", "option", 7)),
+    ],
+)
+def test_order_of_connection_options(tmp_path: Path, line: str, expected: tuple[object, ...]) -> None:
+    config = write_config(tmp_path, [["a", "file:1"]], secret="file", keys="file")
+    os.environ.update(ZMQRAFT_URL="variable:1", ZMQRAFT_SECRET="variable", ZMQRAFT_KEYS="variable")
+    os.environ.pop("ZMQRAFT_TIMEOUT", None)
+    seen = []
+
+    @click.command()
+    @cluster_options
+    def probe(cluster: ClusterAddress) -> None:
+        seen.append((*cluster.urls, cluster.secret, cluster.keys, cluster.timeout))
+
+    line = line.replace("FILE", str(config))
+    options = ("-u", "console:1", "--secret", "console", "--keys", "console", "--timeout", "7")
+    with mock.patch("zmqraft.cli.status.status", probe):
+        printed("console", *options, input=line.encode())
+        printed("status", "-c", config)
+        os.environ["ZMQRAFT_CONFIG"] = str(config)
+        printed("status")
+    in_console, with_option, with_variable = seen
+    assert in_console == expected
+    assert with_option == ("tcp://file:1", b"variable", "variable", 10)
+    assert with_variable == ("tcp://variable:1", b"variable", "variable", 10)

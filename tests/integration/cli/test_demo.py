@@ -46,7 +46,8 @@ def children(pid: int) -> list[int]:
 def test_replicates_user_file(tmp_path: Path, temporary: dict[str, str]) -> None:
     path = tmp_path / "input"
     path.write_bytes(b"\n\nsome\r\n\xff\n" * 100 + b"the end, without a newline")
-    with Process(*ZMQRAFT, "demo", path, "--keep", env=temporary) as process:
+    environment = temporary | {"ZMQRAFT_DATA_DIR": str(tmp_path / "of another cluster")}
+    with Process(*ZMQRAFT, "demo", path, "--keep", env=environment) as process:
         assert process.finish() == 0, process
     output = "\n".join(process.output)
     for event in EVENTS:

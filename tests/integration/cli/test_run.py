@@ -19,8 +19,9 @@ import pytest
 from support.clusters.local_cluster import wait_for
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.missing import linux_only
-from support.process import ZMQRAFT, Process, running_peer
+from support.process import ZMQRAFT, Process, run_process, running_peer
 from zmqraft.cli.run import _Supervisor, _watchdog, run_peer
+from zmqraft.cli.signals import stop_signals
 from zmqraft.client import ZmqRaftClient
 from zmqraft.config.loading import load_settings
 from zmqraft.config.settings import DataSettings, PeerAddress, Settings
@@ -40,6 +41,100 @@ def test_prints_url_and_stops_on_signal(one: Path, tmp_path: Path) -> None:
         with running_peer(one, "a") as process:
             assert (process.stop(number), process.log) == (0, [])
     FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap").close()
+
+
+@pytest.mark.parametrize(
+    ("setup", "stops"),
+    [("signal.SIG_DFL", True), ("signal.SIG_IGN", False), ("lambda *_: None", False)],
+    ids=["default", "ignored", "handled"],
+)
+def test_sighup(one: Path, setup: str, stops: bool) -> None:
+    code = f"import signal, zmqraft.cli; signal.signal(signal.SIGHUP, {setup}); raise SystemExit(zmqraft.cli.main())"
+    with Process(sys.executable, "-P", "-c", code, "run", "-c", one, "a") as process:
+        url = process.readline()
+        process.send_signal(signal.SIGHUP)
+        if not stops:
+            with ZmqRaftClient(url, timeout=WAIT_TIMEOUT_S) as client:
+                client.request_update(None, b"still running")
+            process.send_signal(signal.SIGTERM)
+        assert (process.finish(), process.log) == (0, [])
+
+
+def test_process_1_does_not_stop_on_sighup() -> None:
+    with mock.patch("os.getpid", return_value=1), mock.patch("signal.getsignal", return_value=signal.SIG_DFL):
+        assert stop_signals() == [signal.SIGINT, signal.SIGTERM]
+
+
+def test_json_log_of_a_read_replica(tmp_path: Path) -> None:
+    member, spare = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
+    config = write_config(tmp_path, [["a", member]], spares=[["r", spare]])
+    with running_peer(config, "--log-format", "json", "r") as process:
+        process.wait_until(lambda: any("read replica" in line for line in process.log), "the notice")
+        assert process.stop() == 0
+    assert any("member add" in message for message in [json.loads(line)["message"] for line in process.log])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "fragment"),
+    [
+        ("a --bind a..b", 2, "a..b"),
+        ("a --log-level loud", 2, "loud"),
+        ("a --state-machine broken.py:make", 1, "ZeroDivisionError"),
+    ],
+)
+def test_json_log_of_an_error(
+    one: Path, monkeypatch: pytest.MonkeyPatch, arguments: str, status: int, fragment: str
+) -> None:
+    monkeypatch.chdir(one.parent)
+    Path("broken.py").write_text(
+        "import warnings\nwarnings.simplefilter('always')\nmake = lambda: warnings.warn('old') or 1 / 0"
+    )
+    result = run_process(*ZMQRAFT, "run", "-c", one, *arguments.split(), "--log-format", "json")
+    *_, last = map(json.loads, result.stderr.splitlines())
+    assert (result.returncode, last["level"]) == (status, "error")
+    assert fragment in last["message"]
+
+
+@pytest.mark.parametrize("command", ["run", "kv run"])
+@pytest.mark.parametrize(
+    ("with_data", "verdict"),
+    [
+        ([], "Neither has data"),
+        (["data"], "Its data is in {}/data/a."),
+        (["volume"], "Its data is in {}/volume/a."),
+        (["data", "volume"], "Both have data"),
+    ],
+)
+def test_refuses_variable_with_another_data_directory(
+    one: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, with_data: list[str], verdict: str
+) -> None:
+    for name in with_data:
+        (tmp_path / name / "a").mkdir(parents=True)
+        (tmp_path / name / "a/raft.pers").write_text("state")
+    monkeypatch.setenv("ZMQRAFT_DATA_DIR", str(tmp_path / "volume"))
+    monkeypatch.setattr("zmqraft.cli.run._run_until_stopped", lambda *_: 0)
+    result = run_command(*command.split(), "-c", one, "a")
+    directories = (f"{tmp_path}/volume/a", f"{tmp_path}/data/a")
+    assert_fails_in_one_line(result, "ZMQRAFT_DATA_DIR", *directories, verdict.format(tmp_path), "nset the variable")
+    assert result.returncode == 2
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize(("path", "appends_id"), [("data", True), ("link", True), ("data/a", False)])
+@pytest.mark.parametrize("variable", ["", "data", "./data/", "~/data", "link", "link/../data", "data/a"])
+def test_accepts_variable_with_the_same_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, path: str, appends_id: bool, exists: bool
+) -> None:
+    (tmp_path / "link").symlink_to("data")
+    if exists:
+        (tmp_path / "data/a").mkdir(parents=True)
+    config = write_config(tmp_path, [["a", "127.0.0.1:1"]], data={"path": path, "appendIdToPath": appends_id})
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("ZMQRAFT_DATA_DIR", variable)
+    monkeypatch.setattr("zmqraft.cli.run._run_until_stopped", lambda *_: 0)
+    result = run_command("run", "-c", config, "a")
+    assert (result.returncode, result.stderr) == (0, b"")
 
 
 @linux_only("systemd's socket, whose path is too long elsewhere")

@@ -390,7 +390,11 @@ class Member(HostedMachine):
         if self._may_create_cluster and cluster.is_founder:
             self._may_create_cluster = False
             # This may be the only sign that a service has lost its data. So it is a warning: servers hide lower levels.
-            logger.warning("%s: created a new, empty cluster, as is normal on the first start", self._id)
+            logger.warning(
+                "%s: created a new, empty cluster, as is normal on the first start; its data is in %s",
+                self._id,
+                self._host.settings.data.directory,
+            )
 
     def _on_local_copy_change(self) -> None:
         if self.peer is not None and self._notify_leader():
