@@ -288,6 +288,8 @@ class Plain:
     def _update(self, db, data):
         def execute(sql):
             if remedy := sql.partition(" -- ")[2]:
+                if "changes()" in sql:
+                    db.execute(f"EXPLAIN {sql}").close()  # An error of SQLite's own comes first.
                 raise sqlite3.OperationalError(remedy)
             cursor = db.execute(sql)
             return _Fetched(cursor) if "RETURNING" in sql else cursor
