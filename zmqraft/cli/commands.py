@@ -26,7 +26,7 @@ _SECTIONS = {
     "Run a cluster": {
         "demo": "Try a local three-peer cluster with a leader failure.",
         "init": "Create the configuration and keys of a new cluster.",
-        "run": "Run a peer until it receives SIGTERM or SIGINT.",
+        "run": "Run a peer until it receives SIGTERM, SIGINT or SIGHUP.",
         "bootstrap": "Start a new cluster without waiting for all peers.",
     },
     "Monitor": {

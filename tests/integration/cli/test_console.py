@@ -15,7 +15,7 @@ import click
 import pytest
 
 from support.clusters.local_cluster import SECRET, WITH_SECRET
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command, write_config
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command, write_config
 from zmqraft import Client, KeyValue, Peer
 from zmqraft.cli import main
 from zmqraft.cli.console import prompted_lines
@@ -204,3 +204,12 @@ def test_order_of_connection_options(tmp_path: Path, line: str, expected: tuple[
     assert in_console == expected
     assert with_option == ("tcp://file:1", b"variable", "variable", 10)
     assert with_variable == ("tcp://variable:1", b"variable", "variable", 10)
+
+
+def test_advice_names_the_namespace(store: tuple[Client, Path], tmp_path: Path) -> None:
+    section = dict(read_config_file(store[1]), local=False)
+    section["peers"] = [*section["peers"], {"id": "unknown", "url": free_url()}]
+    both = tmp_path / "both.json"
+    both.write_text(json.dumps({"my staging": section}))
+    result = run_command("doctor", "-c", both, "--ns", "my staging")
+    assert f"-c {both} --ns 'my staging'" in " ".join(result.stdout.decode().split())
