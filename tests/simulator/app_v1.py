@@ -109,7 +109,7 @@ class Bank(Replicated):
         """Never return, so that the command is aborted."""
         self._record("forbidden", call, "an endless command")
         current_worker.get().hangs = True
-        # The worker discards this outcome. Returning would let the job continue with the next call of its series.
+        # The worker discards this outcome.
         raise TimeoutError
 
     @command

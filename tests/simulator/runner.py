@@ -35,13 +35,18 @@ class Process:
         self.host = host
         self.name = name
         self.random = random
-        self.now, self.wall_seconds = host.now, host.wall_seconds
+        self.wall_seconds = host.wall_seconds
         #: The virtual time until which the process is suspended, as if by SIGSTOP.
         self.paused_until = 0.0
         #: If the process runs the peer: its incarnation. The process pauses and exits with the peer.
         self.incarnation: int | None = None
         self.has_exited = False
         self._tasks: dict[Task, None] = {}
+
+    def now(self) -> float:
+        """Return the monotonic time. A call that hangs returns only at the end of time, so its series ends."""
+        worker = current_worker.get(None)
+        return math.inf if worker is not None and worker.hangs else self.host.now()
 
     @property
     def is_alive(self) -> bool:

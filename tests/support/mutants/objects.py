@@ -9,10 +9,9 @@ from zmqraft.replicated.agent.member import Member
 from zmqraft.replicated.caller.direct import BlockingPath, DirectPath
 from zmqraft.replicated.caller.keeper import LeaseKeeper
 from zmqraft.replicated.caller.session import CallSession
-from zmqraft.replicated.leader import migration, scheduler, sessions, timer_runner
+from zmqraft.replicated.leader import migration, scheduler, series, sessions, timer_runner
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.executor import Executor
-from zmqraft.replicated.leader.invoker import Invoker
 from zmqraft.replicated.leader.leadership import Leadership
 from zmqraft.replicated.leader.reads import Reads, ReadWorker
 from zmqraft.replicated.leader.watches import Watches
@@ -135,7 +134,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(Executor, "_run_batch", "self._remember(key, name, new_results[0])", "pass"),
+        changed(Executor, "_run_alone", "self._remember(key, name, outcome.result)", "pass"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",
@@ -206,12 +205,12 @@ OBJECTS = (
     Mutant(
         "objects: a failed command keeps its writes",
         "",
-        changed(Invoker, "transact_series", "last if outcome.error is None else previous", "last"),
+        changed(series, "_state_after", "outcome.error is None", "True"),
     ),
     RareMutant(
         "objects: the failed last call of a series keeps its writes",
         "",
-        changed(Invoker, "transact_series", "else previous", "else previous and last"),
+        changed(series.CommandSeries, "run", "_state_after(last, outcomes[-1])", "(last.spaces, last.revision)"),
         "unit/replicated/leader/test_executor.py::test_failure_in_series_affects_only_its_call",
     ),
     Mutant(
@@ -233,7 +232,7 @@ OBJECTS = (
     Mutant(
         "objects: a command does not check the version of its caller",
         "",
-        changed(Executor, "_admit", "code if target is None or target.is_gated else None", "None"),
+        changed(Executor, "_versioning", "code if target.is_gated else None", "None"),
     ),
     RareMutant(
         "objects: an upgrade does not wait for running members",

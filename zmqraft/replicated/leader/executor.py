@@ -28,8 +28,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
-from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zmqraft._logging import get_logger
@@ -47,9 +45,9 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader import sessions
 from zmqraft.replicated.leader.clock import LEAP, LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
-from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.leader.migrator import Migrator
 from zmqraft.replicated.leader.round import Round, state_size
+from zmqraft.replicated.leader.series import CommandSeries
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.timer_runner import TimerRunner
 from zmqraft.replicated.leader.worker import Steps
@@ -69,6 +67,7 @@ from zmqraft.replicated.messages import (
     refusal,
 )
 from zmqraft.replicated.store import gaps, timers
+from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import (
     SCHEMAS,
@@ -119,10 +118,6 @@ _NEW_WORK_USAGE_MAX: Final = 0.9
 _COMMAND_USAGE_MAX: Final = 1.0
 #: The spaces that determine when a timer or a lease is due.
 _SCHEDULES: Final = (timers.SCHEDULE, timers.ENDED, timers.RETRYING, timers.EXPIRY)
-#: Returns the name, idempotency key and code of an `Invocation`. Consecutive calls form a `Series` if these are equal.
-_all_but_arguments = itemgetter(0, 1, 3)
-#: Returns the encoded arguments of an `Invocation`.
-_arguments = itemgetter(2)
 
 
 @dataclass(slots=True, eq=False)
@@ -473,45 +468,52 @@ class Executor:
         `SKIPPED`, and the caller sends them again.
         """
         results: list[bytes] = []
-        services = self._services
         size_before = self._round.size
         results_size = 0
-        for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
+        while len(results) < len(batch):
+            room = BATCH_SIZE - (self._round.size - size_before) - results_size
+            if results and (room <= 0 or self._services.now() >= deadline):
+                break
+            name, sent_key, arguments, code = call = batch[len(results)]
             key = sessions.scoped(sent_key, caller) if sent_key else None
-            calls = [*map(_arguments, group)]
-            while calls:
-                room = BATCH_SIZE - (self._round.size - size_before) - results_size
-                if results and (room <= 0 or services.now() >= deadline):
-                    return results + [SKIPPED] * (len(batch) - len(results))
-                admitted = self._admit(name, key, calls[0], caller, code)
-                if isinstance(admitted, bytes):
-                    new_results = [admitted]
-                else:
-                    # Run only one call if the state is near its quota, so that the growth of each call is checked. Also
-                    # run only one if it has an idempotency key, because the others have the same key, and are retries.
-                    is_single = admitted.context.usage >= _NEW_WORK_USAGE_MAX or key is not None
-                    target = services.catalog.commands[name]
-                    series = Series(name, target, calls[:1] if is_single else calls)
-                    steps = services.invoker.transact_series(series, admitted, deadline, room)
-                    # The transaction has the state after the series. It is None if no call has succeeded.
-                    new_results, record, transaction = yield from steps
-                    error = None
-                    if transaction and is_single:
-                        adds_work = target.adds_work or admitted.adds_work
-                        usage_max = _NEW_WORK_USAGE_MAX if adds_work else _COMMAND_USAGE_MAX
-                        error = self._round.space_error(name, transaction, usage_max)
-                    if error is not None:
-                        new_results = [self._refuse_for_space(error)]
-                        if new_results == [SKIPPED]:
-                            return results + [SKIPPED] * (len(batch) - len(results))
-                    elif transaction:
-                        self._round.add_transaction(transaction, record)
-                        if key is not None:
-                            self._remember(key, name, new_results[0])
-                results += new_results
-                results_size += sum(map(len, new_results))
-                calls = calls[len(new_results) :]
-        return results
+            admitted = self._admit(name, key, arguments, caller, code)
+            if isinstance(admitted, bytes):
+                new_results = [admitted]
+            elif key is None and admitted.context.usage < _NEW_WORK_USAGE_MAX:
+                new_results = yield from self._run_series(batch[len(results) :], admitted, deadline, room)
+            else:
+                result = yield from self._run_alone(call, key, admitted)
+                if result == SKIPPED:
+                    break
+                new_results = [result]
+            results += new_results
+            results_size += sum(map(len, new_results))
+        return results + [SKIPPED] * (len(batch) - len(results))
+
+    def _run_series(
+        self, calls: list[Invocation], first: Transaction, deadline: float, size_max: int
+    ) -> Steps[list[bytes]]:
+        """Run the first call and some of the following ones, and return their results."""
+        series = CommandSeries(self._services, calls, first, self._versioning)
+        outcomes, spaces, revision = yield from series.run(deadline, size_max)
+        self._round.advance(spaces, revision, b"".join([outcome.record for outcome in outcomes]))
+        return [outcome.result for outcome in outcomes]
+
+    def _run_alone(self, call: Invocation, key: bytes | None, transaction: Transaction) -> Steps[bytes]:
+        """Run a call whose growth must be checked against the quota, or whose idempotency key must be stored."""
+        name, _, _, _ = call
+        series = CommandSeries(self._services, [call], transaction, self._versioning)
+        (outcome,), _, _ = yield from series.run(math.inf, BATCH_SIZE)
+        if outcome.error is not None:
+            return outcome.result
+        adds_work = self._services.catalog.commands[name].adds_work or transaction.adds_work
+        usage_max = _NEW_WORK_USAGE_MAX if adds_work else _COMMAND_USAGE_MAX
+        if (error := self._round.space_error(name, transaction, usage_max)) is not None:
+            return self._refuse_for_space(error)
+        self._round.add_transaction(transaction, outcome.record)
+        if key is not None:
+            self._remember(key, name, outcome.result)
+        return outcome.result
 
     def _refuse_for_space(self, error: DiskFullError) -> bytes:
         """Return the result of a call that does not fit: the error, or `SKIPPED` if another leader may accept it."""
@@ -545,16 +547,20 @@ class Executor:
             caller_seconds = int.from_bytes(arguments[:8])
             return self._reset_time(caller_seconds, caller)
         target = self._services.catalog.commands.get(name)
-        # The caller's code must fit the stored schema. A command that is not *gated* skips that check, and so accepts
-        # callers of any version.
-        code_to_check = code if target is None or target.is_gated else None
-        if target is not None and name in self._migrator.runnable:
-            try:
-                versioning = target.definition.versioning(self._round.spaces, code_to_check)
-                return self._round.begin(target.definition, caller, versioning)
-            except SchemaError:
-                pass  # The code does not fit. The rejection below checks it again, and reports the error.
-        return self._migrator.reject_or_hand_over(name, target, code_to_check)
+        if target is not None and (versioning := self._versioning(name, code)) is not None:
+            return self._round.begin(target.definition, caller, versioning)
+        return self._migrator.reject_or_hand_over(name, target, code if target is None or target.is_gated else None)
+
+    def _versioning(self, name: str, code: bytes) -> Versioning | None:
+        """Return how a command's code relates to the data, or None if it cannot run now. This changes nothing."""
+        target = self._services.catalog.commands.get(name)
+        if target is None or name not in self._migrator.runnable:
+            return None
+        try:
+            # The caller's code must fit the stored schema. A command that is not *gated* accepts any version.
+            return target.definition.versioning(self._round.spaces, code if target.is_gated else None)
+        except SchemaError:
+            return None  # The rejection checks the code again, and reports the error.
 
     def _remember(self, key: bytes, name: str, result: bytes) -> None:
         writes = WriteSet(self._round.spaces)

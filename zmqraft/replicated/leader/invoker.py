@@ -1,8 +1,9 @@
 """Calls the application's commands and queries, so that a bug in application code only fails its own call.
 
-The methods that run application code are generators (`Steps`). They yield that code as a `TimedCall`, which a `Worker`
-runs with a time limit. The return value, exception or timeout becomes an `Outcome`, which has the encoded result for
-the caller. The invoker also counts the slow and failing calls, for ``zmqraft doctor``.
+Application code runs within a `TimedCall`, which a `Worker` runs with a time limit. `Invoker.transact` yields one for a
+timer or a migration, and `zmqraft.replicated.leader.series` for the calls of a batch. The return value, exception or
+timeout becomes an `Outcome`, which has the encoded result for the caller. The invoker also counts the slow and failing
+calls, for ``zmqraft doctor``.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
 from types import FrameType, TracebackType
@@ -45,8 +46,6 @@ _UPGRADE_MEMORY_FACTOR: Final = 8
 #: The shortened time limit of a *suspect* timer, in seconds. A timer is suspect if another timer of the same command
 #: has recently timed out.
 _SUSPECT_TIMEOUT: Final = 0.1
-#: Seconds after which a series of calls starts no further call.
-_SERIES_SECONDS: Final = 0.002
 #: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
 _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
 #: The bytecode of a ``raise`` statement.
@@ -102,52 +101,6 @@ class _MethodCounters:
     seconds: float = 0.0
 
 
-class Series:
-    """Consecutive calls of one method. They share one `TimedCall` and its bookkeeping, which saves CPU time.
-
-    Each call has its own *source* of state: a `Transaction`, or a `QueryView`. A series ends early after a failure, at
-    its deadline, or when its output reaches a size limit. So only the last call can fail, be slow or be aborted.
-    """
-
-    __slots__ = ("calls", "name", "progress", "records", "results", "target")
-
-    #: The number of finished calls, the source of the last finished call, the source of the running call, and the start
-    #: time of the running call. After a timeout, the abandoned thread may keep running and assign this attribute. The
-    #: values are in one tuple, so that they are always consistent with each other.
-    progress: tuple[int, Any, Any, float]
-
-    def __init__(self, name: str, target: Target, calls: Sequence[bytes]) -> None:
-        self.name = name
-        self.target = target
-        #: The arguments of each call.
-        self.calls = calls
-        #: The result and the `Outcome.record` of each call before the last one.
-        self.results: list[bytes] = []
-        self.records: list[bytes] = []
-
-    def run(self, call: Callable[..., Outcome], now: Callable[[], float], deadline: float, size_max: int) -> Outcome:
-        """Run ``call(source, target, arguments)`` for each call, and return the last outcome.
-
-        The first call always runs. The owner must set `progress` beforehand.
-        """
-        count, _, source, _ = self.progress
-        room = size_max
-        while True:
-            outcome = call(source, self.target, self.calls[count])
-            count += 1
-            room -= len(outcome.result) + len(outcome.record)
-            if outcome.error is not None or count == len(self.calls) or room <= 0:
-                return outcome
-            started_at = now()
-            if started_at >= deadline:
-                return outcome
-            self.results.append(outcome.result)
-            self.records.append(outcome.record)
-            next_source = source.successor()
-            self.progress = (count, source, next_source, started_at)
-            source = next_source
-
-
 class Invoker:
     """Runs the application code of one member. ``now`` returns the monotonic time in seconds."""
 
@@ -156,8 +109,8 @@ class Invoker:
         self._limits = limits
         self._now = now
         self._counters: dict[str, _MethodCounters] = {}
-        # The calls in `_counters` that were queries.
-        self._query_count = 0
+        #: How many of the counted calls were queries.
+        self.query_count = 0
         # Maps the name of a slow command to the explanation that was logged for it.
         self._causes: dict[str, str] = {}
         # Maps the names of a method and a counter to the time of the counter's last increment, and a description of it.
@@ -172,7 +125,7 @@ class Invoker:
         ]
         return {
             "commands": counters,
-            "queryCalls": self._query_count,
+            "queryCalls": self.query_count,
             "slowCommands": self._causes.copy(),
             "incidents": incidents,
         }
@@ -197,72 +150,37 @@ class Invoker:
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
         started_at = now()
-        run = partial(self._run_transaction, name, is_bulk, function, transaction, *args)
+        run = partial(self.run_transaction, name, transaction, function, args, is_bulk=is_bulk)
         if transaction.context.versioning.is_upgrade:
             run = partial(_without_collector, transaction, run, seconds_max=2 * timeout)
         ending = yield TimedCall(run, timeout)
         seconds = now() - started_at
-        self._close_transaction(name, transaction, seconds, is_bulk)
+        self.close_transaction(name, transaction, seconds, is_bulk=is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), error=message)
-        limit_name = "upgrade_timeout" if is_bulk else "command_timeout"
-        return self._account(name, ending, seconds, limit_name)
+        outcome = self.outcome_of(name, ending, "upgrade_timeout" if is_bulk else "command_timeout")
+        # Do not count the steps of a migration. They are allowed to be slow, and the `Migrator` reports their failures.
+        if not is_bulk:
+            self.count(name, outcome, seconds)
+        return outcome
 
-    def transact_series(
-        self, series: Series, first: Transaction, deadline: float, size_max: int
-    ) -> Steps[tuple[list[bytes], bytes, Transaction | None]]:
-        """Run calls of a command until the deadline, or until their records and results have ``size_max`` bytes.
-
-        Returns:
-            The results of the calls that were run, their concatenated records for the log, and the last transaction
-            that has succeeded. That transaction is None if the first call has failed.
-        """
-        name = series.name
-        started_at = self._now()
-        is_bulk = False
-        call = partial(self._run_transaction, name, is_bulk, Transaction.invoke)
-        ending = yield self._start(series, call, first, started_at, deadline, size_max)
-        count, previous, last, last_started_at = series.progress
-        seconds = self._now() - last_started_at
-        self._close_transaction(name, last, seconds, is_bulk)
-        outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
-        # After a timeout, the abandoned thread may still append to these lists, so take only the first `count` items.
-        results = [*series.results[:count], outcome.result]
-        record = b"".join([*series.records[:count], outcome.record])
-        return results, record, last if outcome.error is None else previous
-
-    def query_series(self, series: Series, view: QueryView, deadline: float, size_max: int) -> Steps[list[bytes]]:
-        """Run calls of a query like `transact_series`, and return their results."""
-        name = series.name
-        started_at = self._now()
-        ending = yield self._start(series, partial(self._run_query, name), view, started_at, deadline, size_max)
-        count, _, _, last_started_at = series.progress
-        seconds = self._now() - last_started_at
-        outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
-        self._query_count += count + 1
-        # Call `successor` for its side effect: it frees the values that the last query has decoded. If they were left
-        # to the garbage collector, it would free many at once, and hold the GIL meanwhile.
-        view.successor()
-        return [*series.results[:count], outcome.result]
-
-    def _start(
-        self, series: Series, call: Callable[..., Outcome], source: object, now: float, deadline: float, size_max: int
-    ) -> TimedCall:
-        """Return the `TimedCall` that runs a series, starting from ``source``."""
-        series.progress = (0, None, source, now)
-        run = partial(series.run, call, self._now, min(deadline, now + _SERIES_SECONDS), size_max)
-        return TimedCall(run, self._limits.command_timeout + _SERIES_SECONDS)
-
-    def _close_transaction(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
+    def close_transaction(self, name: str, transaction: Transaction, seconds: float, *, is_bulk: bool = False) -> None:
+        """Close a transaction that has run for ``seconds``, and may still be running."""
         if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
             self._explain_slowness(name, transaction, seconds)
         # An upgrade releases its own values. If it was aborted, its thread may still be doing so.
         if not transaction.context.versioning.is_upgrade:
             transaction.close()
 
-    def _run_transaction(
-        self, name: str, is_bulk: bool, function: Callable[..., Any], transaction: Transaction, *args: Any
+    def run_transaction(
+        self,
+        name: str,
+        transaction: Transaction,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        *,
+        is_bulk: bool = False,
     ) -> Outcome:
         """Run a function in a transaction, and encode its result and its writes. This never raises."""
         size_max = SIZE_MAX
@@ -287,41 +205,32 @@ class Invoker:
             return self._failure(name, transaction.definition, transaction.scope, error)
         return Outcome(result, record=record)
 
-    def _run_query(self, name: str, view: QueryView, target: Target, arguments: bytes) -> Outcome:
+    def run_query(self, name: str, view: QueryView, target: Target, arguments: bytes) -> Outcome:
+        """Run a query, and encode its result. This never raises."""
         try:
             value = view.invoke(target, arguments)
             return Outcome(_encode_result(view.scope, name, value))
         except BaseException as error:
             return self._failure(name, target.definition, view.scope, error)
 
-    def _account(
-        self,
-        name: str,
-        ending: Outcome | Aborted,
-        seconds: float,
-        limit_name: str,
-        earlier_count: int = 0,
-        earlier_seconds: float = 0.0,
-    ) -> Outcome:
-        """Count a call that has ended, and return its outcome. ``limit_name`` names its timeout in `ObjectLimits`.
+    def outcome_of(self, name: str, ending: Outcome | Aborted, limit_name: str = "command_timeout") -> Outcome:
+        """Return the outcome of a `TimedCall`, and log a timeout. ``limit_name`` names that in `ObjectLimits`."""
+        if not isinstance(ending, Aborted):
+            return ending
+        timeout = getattr(self._limits, limit_name)
+        message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit_name}), and nothing was changed"
+        logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
+        return Outcome(refusal(CommandError(message)), error=message)
 
-        If the call is the last of a series, ``earlier_count`` calls have preceded it, and taken ``earlier_seconds``.
-        """
-        if isinstance(ending, Aborted):
-            timeout = getattr(self._limits, limit_name)
-            message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit_name}), and nothing was changed"
-            logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
-            ending = Outcome(refusal(CommandError(message)), error=message)
-        # Do not count the steps of a migration. They are allowed to be slow, and the `Migrator` reports their failures.
-        if limit_name == "command_timeout":
-            counters = self._counters.get(name)
-            if counters is None:
-                counters = self._counters.setdefault(name, _MethodCounters())
-            counters.calls += earlier_count + 1
-            counters.seconds += earlier_seconds + seconds
-            if ending.error is not None or seconds >= _SLOW_SECONDS:
-                self._count_incident(name, counters, ending, seconds)
-        return ending
+    def count(self, name: str, outcome: Outcome, seconds: float) -> None:
+        """Count a call that has ended."""
+        counters = self._counters.get(name)
+        if counters is None:
+            counters = self._counters.setdefault(name, _MethodCounters())
+        counters.calls += 1
+        counters.seconds += seconds
+        if outcome.error is not None or seconds >= _SLOW_SECONDS:
+            self._count_incident(name, counters, outcome, seconds)
 
     def _count_incident(self, name: str, counters: _MethodCounters, outcome: Outcome, seconds: float) -> None:
         if outcome.is_aborted:

@@ -129,10 +129,13 @@ class Round:
 
     def add_transaction(self, writes: WriteSet, record: bytes) -> None:
         """Add a transaction to the round. ``record`` is its encoding for the log."""
-        self.spaces = writes.spaces
         # The library's bookkeeping, such as a session record, has the revision 0, and does not advance the revision.
-        if writes.revision:
-            self.revision = writes.revision
+        self.advance(writes.spaces, writes.revision or self.revision, record)
+
+    def advance(self, spaces: dict[str, Space], revision: int, record: bytes) -> None:
+        """Continue from the state after some transactions. ``record`` is their concatenated encoding for the log."""
+        self.spaces = spaces
+        self.revision = revision
         if record:
             self.records.append(record)
             self.size += len(record)
