@@ -13,10 +13,9 @@ import os
 import sys
 import sysconfig
 import threading
-import traceback
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import lru_cache, partial
 from types import FrameType, TracebackType
 from typing import Any, Final
 
@@ -325,8 +324,7 @@ def _is_application(frame: FrameType, definition: Definition) -> bool:
         return False
     if path == "<string>" and "__file__" in frame.f_globals:
         return False  # This code was generated for a module, like the methods of a dataclass.
-    is_library = path.startswith(_STANDARD_LIBRARY) or any(name in path for name in _PACKAGE_DIRECTORIES)
-    if not is_library:
+    if not _is_library(path):
         return True
     if package in sys.stdlib_module_names:
         return False
@@ -337,13 +335,19 @@ def _is_application(frame: FrameType, definition: Definition) -> bool:
     return False
 
 
+@lru_cache
+def _is_library(path: str) -> bool:
+    return path.startswith(_STANDARD_LIBRARY) or any(name in path for name in _PACKAGE_DIRECTORIES)
+
+
 def _locations(error: BaseException, definition: Definition) -> list[str]:
     """Return the files and lines of the application that an exception has passed, innermost first."""
-    locations = [
-        f"{frame.f_code.co_filename}:{line}"
-        for frame, line in traceback.walk_tb(error.__traceback__)
-        if _is_application(frame, definition)
-    ]
+    locations = []
+    trace = error.__traceback__
+    while trace is not None:
+        if _is_application(trace.tb_frame, definition):
+            locations.append(f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}")
+        trace = trace.tb_next
     locations.reverse()
     return locations[:_FRAME_COUNT_MAX]
 

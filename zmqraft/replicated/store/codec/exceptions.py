@@ -17,7 +17,8 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from zmqraft import errors
 from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError, ZmqRaftError, shown
@@ -41,6 +42,25 @@ _RAISED_BY_COMMANDS: Final = (CommandError, LeaseLostError, AccessDeniedError)
 
 _Classes: TypeAlias = dict[str, type[Any]]
 
+#: Skips the rest of a step of `split_error`, which may run the application's code, and so raise anything.
+_skip_on_error: Final = suppress(BaseException)
+
+
+class _ClassInfo(NamedTuple):
+    """What `split_error` needs of an exception's class. Finding it out takes longer than a simple command."""
+
+    name: str
+    #: The class and its bases with their names, nearest first. It is empty if the class is misleading.
+    bases: list[tuple[str, type]]
+    slots: list[str]
+
+
+@lru_cache
+def _class_info(cls: type) -> _ClassInfo:
+    bases = () if _is_misleading(cls) else cls.__mro__[: cls.__mro__.index(BaseException)]
+    named_bases = [(_name_of(base), base) for base in bases[:_COUNT_MAX]]
+    return _ClassInfo(_name_of(cls)[:_TEXT_LENGTH_MAX], named_bases, [name for _, name in slots_of(cls)])
+
 
 def exception_classes(found: dict[str, list[type]]) -> _Classes:
     """Return the classes that may be raised in a caller, by name."""
@@ -59,12 +79,14 @@ def _limited(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes | None]:
 
     def try_encode(value: object) -> bytes | None:
         nonlocal remaining
-        with suppress(Exception):
+        try:
             data = encode(value)
-            if len(data) <= remaining:
-                remaining -= len(data)
-                return data
-        return None
+        except Exception:
+            return None
+        if len(data) > remaining:
+            return None
+        remaining -= len(data)
+        return data
 
     return try_encode
 
@@ -77,12 +99,10 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
     notes = []
     details = []
     try_encode = _limited(encode)
-    cls = type(error)
-    # Each of the following steps may run the application's code, which may raise anything. A step that fails is
-    # skipped.
-    with suppress(BaseException):
+    info = _class_info(type(error))
+    with _skip_on_error:
         message = str(error)[:_TEXT_LENGTH_MAX]
-    with suppress(BaseException):
+    with _skip_on_error:
         # An OSError's file names are not in `args`, but they are among the arguments with which pickle rebuilds it.
         all_args: Any = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
         for arg in all_args[:_COUNT_MAX]:
@@ -91,36 +111,23 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
                 # The argument is unsupported or too large, so send it as a short text.
                 data = encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg))
             args.append(data)
-    with suppress(BaseException):
+    with _skip_on_error:
         first_notes = getattr(error, "__notes__", ())[:_COUNT_MAX]
         notes = [note[:_TEXT_LENGTH_MAX] for note in first_notes if type(note) is str]
-    with suppress(BaseException):
-        slots = {name: getattr(error, name) for _, name in slots_of(cls) if hasattr(error, name)}
+    with _skip_on_error:
+        slots = {name: getattr(error, name) for name in info.slots if hasattr(error, name)}
         for name, value in list((vars(error) | slots).items())[:_COUNT_MAX]:
             if _is_attribute(name) and (data := try_encode(value)):
                 attributes[name] = data
-    with suppress(BaseException):
-        # If pydantic was never imported, this raises KeyError.
-        if isinstance(error, sys.modules["pydantic_core"].ValidationError):
+    with _skip_on_error:
+        if "pydantic_core" in sys.modules and isinstance(error, sys.modules["pydantic_core"].ValidationError):
             details = _split_validation_error(error, classes, encode)
             if (omitted := error.error_count() - _LINES_MAX) > 0:
                 notes.append(f"{omitted} more validation errors were left out")
-    return _name_of(cls)[:_TEXT_LENGTH_MAX], _lineage(cls, classes), message, args, attributes, notes, details
-
-
-def _lineage(cls: type, classes: _Classes) -> list[str]:
-    """Return the names of the classes that a caller may raise for an exception of the class ``cls``, nearest first."""
-    if _is_misleading(cls):
-        return []
-    bases = cls.__mro__[: cls.__mro__.index(BaseException)]
-    lineage = []
-    for base in bases[:_COUNT_MAX]:
-        name = _name_of(base)
-        # Skip a base whose name belongs to another class. A library's `Error` must not turn into the application's
-        # class of that name.
-        if name not in classes or classes[name] is base:
-            lineage.append(name[:_TEXT_LENGTH_MAX])
-    return lineage
+    # Skip a base whose name belongs to another class. A library's `Error` must not turn into the application's class of
+    # that name.
+    lineage = [name[:_TEXT_LENGTH_MAX] for name, base in info.bases if classes.get(name, base) is base]
+    return info.name, lineage, message, args, attributes, notes, details
 
 
 def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) -> Exception:
