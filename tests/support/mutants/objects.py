@@ -134,7 +134,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(Executor, "_run_alone", "self._remember(key, name, outcome.result)", "pass"),
+        changed(series.CommandSeries, "_invoke", "key and outcome.error is None", "False"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",

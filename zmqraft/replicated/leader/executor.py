@@ -479,10 +479,10 @@ class Executor:
             admitted = self._admit(name, key, arguments, caller, code)
             if isinstance(admitted, bytes):
                 new_results = [admitted]
-            elif key is None and admitted.context.usage < _NEW_WORK_USAGE_MAX:
-                new_results = yield from self._run_series(batch[len(results) :], admitted, deadline, room)
+            elif admitted.context.usage < _NEW_WORK_USAGE_MAX:
+                new_results = yield from self._run_series(batch[len(results) :], caller, admitted, deadline, room)
             else:
-                result = yield from self._run_alone(call, key, admitted)
+                result = yield from self._run_near_quota(call, caller, admitted)
                 if result == SKIPPED:
                     break
                 new_results = [result]
@@ -491,18 +491,18 @@ class Executor:
         return results + [SKIPPED] * (len(batch) - len(results))
 
     def _run_series(
-        self, calls: list[Invocation], first: Transaction, deadline: float, size_max: int
+        self, calls: list[Invocation], caller: Caller, first: Transaction, deadline: float, size_max: int
     ) -> Steps[list[bytes]]:
         """Run the first call and some of the following ones, and return their results."""
-        series = CommandSeries(self._services, calls, first, self._versioning)
+        series = CommandSeries(self._services, calls, caller, first, self._versioning)
         outcomes, spaces, revision = yield from series.run(deadline, size_max)
         self._round.advance(spaces, revision, b"".join([outcome.record for outcome in outcomes]))
         return [outcome.result for outcome in outcomes]
 
-    def _run_alone(self, call: Invocation, key: bytes | None, transaction: Transaction) -> Steps[bytes]:
-        """Run a call whose growth must be checked against the quota, or whose idempotency key must be stored."""
+    def _run_near_quota(self, call: Invocation, caller: Caller, transaction: Transaction) -> Steps[bytes]:
+        """Run one call while the quota or a disk is nearly full, and discard it if it needs too much space."""
         name, _, _, _ = call
-        series = CommandSeries(self._services, [call], transaction, self._versioning)
+        series = CommandSeries(self._services, [call], caller, transaction, self._versioning)
         (outcome,), _, _ = yield from series.run(math.inf, BATCH_SIZE)
         if outcome.error is not None:
             return outcome.result
@@ -511,8 +511,6 @@ class Executor:
         if (error := self._round.space_error(name, transaction, usage_max)) is not None:
             return self._refuse_for_space(error)
         self._round.add_transaction(transaction, outcome.record)
-        if key is not None:
-            self._remember(key, name, outcome.result)
         return outcome.result
 
     def _refuse_for_space(self, error: DiskFullError) -> bytes:
@@ -561,11 +559,6 @@ class Executor:
             return target.definition.versioning(self._round.spaces, code if target.is_gated else None)
         except SchemaError:
             return None  # The rejection checks the code again, and reports the error.
-
-    def _remember(self, key: bytes, name: str, result: bytes) -> None:
-        writes = WriteSet(self._round.spaces)
-        sessions.remember(writes, key, name, result, self._round.time_us)
-        self._round.add_writes(writes)
 
     def _drop(self, name: str, caller: Caller) -> bytes:
         if caller.role < KeyRole.ADMIN:

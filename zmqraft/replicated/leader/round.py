@@ -51,6 +51,12 @@ def describe_largest(spaces: dict[str, Space]) -> str:
     return ", ".join(f"{name.lstrip('#')} ({spaces[name].size:,} bytes)" for name in names[:3])
 
 
+def pack_writes(writes: WriteSet, caller: str = "", name: str = "") -> bytes:
+    """Encode the library's own writes as a transaction of the log, with ``caller`` and ``name`` as their source."""
+    record: bytes = pack_tuple((writes.revision, caller, name, tuple(writes.writes)))
+    return record
+
+
 class Savepoint(NamedTuple):
     """A point to which a round can be rolled back. The fields are the attributes of `Round` at that point."""
 
@@ -143,8 +149,7 @@ class Round:
     def add_writes(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
         """Add the library's own writes to the round. The log records ``caller`` and ``name`` as their source."""
         if writes.writes:
-            record = pack_tuple((writes.revision, caller, name, tuple(writes.writes)))
-            self.add_transaction(writes, record)
+            self.add_transaction(writes, pack_writes(writes, caller, name))
 
     def space_error(self, name: str, transaction: Transaction, usage_max: float) -> DiskFullError | None:
         """Return why the transaction of a command must be discarded for lack of space, or None to keep it.
@@ -175,7 +180,7 @@ class Round:
     def make_room_for_key(self, name: str, count_max: int) -> bool:
         """Evict up to ``count_max`` idempotency keys if their quota is full. See `sessions.evict_keys`."""
         limits = self._services.limits
-        if self.space(sessions.KEYS).size < limits.idempotency_size:
+        if sessions.has_room_for_key(self.spaces, limits):
             return True
         writes = WriteSet(self.spaces)
         try:

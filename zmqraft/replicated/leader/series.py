@@ -15,12 +15,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Generic, TypeVar
 
+from zmqraft.protocol.keys import Caller
+from zmqraft.replicated.leader import sessions
 from zmqraft.replicated.leader.invoker import Outcome
+from zmqraft.replicated.leader.round import pack_writes
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import Steps, TimedCall
 from zmqraft.replicated.messages import Invocation
 from zmqraft.replicated.store.codec import Versioning
-from zmqraft.replicated.store.records import Space, Store
+from zmqraft.replicated.store.records import Space, Store, WriteSet
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.replicated.store.view import QueryView
 
@@ -92,7 +95,7 @@ class _Series(ABC, Generic[_Source]):
 
 
 class CommandSeries(_Series[Transaction]):
-    """A series of commands. It ends before a call that has an idempotency key, or that cannot run now.
+    """A series of commands. It ends before a call that cannot run now, may be a retry, or must evict older keys.
 
     All its calls see the time and the usage of the quota that the first one sees. ``versioning_of(name, code)`` returns
     None if a call cannot run now. It must change nothing, because an abandoned thread may call it.
@@ -102,11 +105,13 @@ class CommandSeries(_Series[Transaction]):
         self,
         services: Services,
         calls: Sequence[Invocation],
+        caller: Caller,
         first: Transaction,
         versioning_of: Callable[[str, bytes], Versioning | None],
     ) -> None:
         super().__init__(services, calls, first)
         self._targets = services.catalog.commands
+        self._caller = caller
         self._versioning_of = versioning_of
         name, _, _, code = calls[0]
         # The context of each method and code that may run.
@@ -118,12 +123,20 @@ class CommandSeries(_Series[Transaction]):
         return outcomes, *_state_after(last, outcomes[-1])
 
     def _invoke(self, source: Transaction, call: Invocation) -> Outcome:
-        name, _, arguments, _ = call
-        return self._invoker.run_transaction(name, source, Transaction.invoke, (self._targets[name], arguments))
+        name, key, arguments, _ = call
+        outcome = self._invoker.run_transaction(name, source, Transaction.invoke, (self._targets[name], arguments))
+        if key and outcome.error is None:
+            # Join the idempotency key to the command's writes, so that both are kept or discarded together.
+            writes = WriteSet(source.spaces)
+            sessions.remember(writes, sessions.scoped(key, self._caller), name, outcome.result, source.time_us)
+            source.spaces.update(writes.spaces)
+            outcome.record += pack_writes(writes)
+        return outcome
 
     def _next_source(self, source: Transaction, outcome: Outcome, next_call: Invocation) -> Transaction | None:
         name, key, _, code = next_call
-        if key:
+        spaces, revision = _state_after(source, outcome)
+        if key and not (sessions.is_unused(spaces, key) and sessions.has_room_for_key(spaces, self._services.limits)):
             return None
         if (context := self._contexts.get((name, code))) is None:
             if (versioning := self._versioning_of(name, code)) is None:
@@ -131,7 +144,6 @@ class CommandSeries(_Series[Transaction]):
             context = replace(source.context, versioning=versioning)
             self._contexts[name, code] = context
         source.close()
-        spaces, revision = _state_after(source, outcome)
         return Transaction(self._targets[name].definition, spaces, context, revision + 1)
 
     def _close(self, source: Transaction, name: str, seconds: float) -> None:

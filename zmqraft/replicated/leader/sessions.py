@@ -95,6 +95,11 @@ def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) 
     return True
 
 
+def has_room_for_key(spaces: Mapping[str, Space], limits: ObjectLimits) -> bool:
+    """Return whether another idempotency key fits into their quota without an eviction."""
+    return spaces.get(KEYS, EMPTY).size < limits.idempotency_size
+
+
 def evict_keys(writes: WriteSet, name: str, now_us: int, limits: ObjectLimits, count_max: int) -> bool:
     """Delete the oldest idempotency keys until their quota has room for the call ``name``, but at most ``count_max``.
 
@@ -114,7 +119,7 @@ def evict_keys(writes: WriteSet, name: str, now_us: int, limits: ObjectLimits, c
                 "ObjectLimits.idempotency_size or lower idempotency_ttl_min on all members, or return smaller results"
             )
         writes.put(KEYS, key, data=None)
-        if writes.space(KEYS).size < limits.idempotency_size:
+        if has_room_for_key(writes.spaces, limits):
             return True
     return False
 
@@ -150,6 +155,16 @@ def scoped(key: bytes, caller: Caller) -> bytes:
     return bytes([first_byte]) + key[1:]
 
 
+def _in_other_namespace(key: bytes) -> bytes:
+    return bytes([key[0] ^ _ADMIN_BIT]) + key[1:KEY_SIZE]
+
+
+def is_unused(spaces: Mapping[str, Space], key: bytes) -> bool:
+    """Return whether neither namespace has an idempotency key, so that `recall` would find nothing."""
+    records = spaces.get(KEYS, EMPTY)
+    return records.get(key[:KEY_SIZE]) is None and records.get(_in_other_namespace(key)) is None
+
+
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
@@ -165,7 +180,7 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes) -> b
         return _stored_result(spaces, record, key, name, code)
     if name in (DROP, RESET_TIME) or within(name, LOCKS):
         return None  # These commands check who calls them, so another role's call is not the same call.
-    if (record := records.get(bytes([key[0] ^ _ADMIN_BIT]) + key[1:KEY_SIZE])) is None:
+    if (record := records.get(_in_other_namespace(key))) is None:
         return None
     try:
         return _stored_result(spaces, record, key, name, code)
