@@ -13,7 +13,7 @@ import os
 import sys
 import sysconfig
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from functools import lru_cache, partial
 from types import FrameType, TracebackType
@@ -161,7 +161,7 @@ class Invoker:
         outcome = self.outcome_of(name, ending, "upgrade_timeout" if is_bulk else "command_timeout")
         # Do not count the steps of a migration. They are allowed to be slow, and the `Migrator` reports their failures.
         if not is_bulk:
-            self.count(name, outcome, seconds)
+            self.count([(name, outcome, seconds)])
         return outcome
 
     def close_transaction(self, name: str, transaction: Transaction, seconds: float, *, is_bulk: bool = False) -> None:
@@ -221,15 +221,16 @@ class Invoker:
         logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
         return Outcome(refusal(CommandError(message)), error=message)
 
-    def count(self, name: str, outcome: Outcome, seconds: float) -> None:
-        """Count a call that has ended."""
-        counters = self._counters.get(name)
-        if counters is None:
-            counters = self._counters.setdefault(name, _MethodCounters())
-        counters.calls += 1
-        counters.seconds += seconds
-        if outcome.error is not None or seconds >= _SLOW_SECONDS:
-            self._count_incident(name, counters, outcome, seconds)
+    def count(self, calls: Iterable[tuple[str, Outcome, float]]) -> None:
+        """Count calls that have ended. Each has the name of its method, its outcome, and its seconds."""
+        for name, outcome, seconds in calls:
+            counters = self._counters.get(name)
+            if counters is None:
+                counters = self._counters.setdefault(name, _MethodCounters())
+            counters.calls += 1
+            counters.seconds += seconds
+            if outcome.error is not None or seconds >= _SLOW_SECONDS:
+                self._count_incident(name, counters, outcome, seconds)
 
     def _count_incident(self, name: str, counters: _MethodCounters, outcome: Outcome, seconds: float) -> None:
         if outcome.is_aborted:

@@ -40,15 +40,15 @@ class _Series(ABC, Generic[_Source]):
         self._services = services
         self._invoker = services.invoker
         self._calls = calls
-        # The outcome and the seconds of each call before the running one.
-        self._finished: list[tuple[Outcome, float]] = []
+        # The name, outcome and seconds of each call before the running one.
+        self._finished: list[tuple[str, Outcome, float]] = []
         # The index, source and start time of the running call. They are in one tuple, so that they are consistent
         # even while an abandoned thread advances them.
         self._progress = (0, first, services.now())
 
     @abstractmethod
-    def _invoke(self, source: _Source, call: Invocation) -> Outcome:
-        """Run a call. This never raises."""
+    def _invoke(self, source: _Source, name: str, key: bytes | None, arguments: bytes) -> Outcome:
+        """Run a call. ``key`` is its idempotency key, if any. This never raises."""
 
     @abstractmethod
     def _next_source(self, source: _Source, outcome: Outcome, next_call: Invocation) -> _Source | None:
@@ -70,10 +70,9 @@ class _Series(ABC, Generic[_Source]):
         name, _, _, _ = self._calls[index]
         self._close(source, name, seconds)
         finished = self._finished[:index]
-        finished.append((self._invoker.outcome_of(name, ending), seconds))
-        for (name, _, _, _), (outcome, seconds) in zip(self._calls, finished, strict=False):
-            self._invoker.count(name, outcome, seconds)
-        return [outcome for outcome, _ in finished], source
+        finished.append((name, self._invoker.outcome_of(name, ending), seconds))
+        self._invoker.count(finished)
+        return [outcome for _, outcome, _ in finished], source
 
     def _run_calls(self, deadline: float, room: int) -> Outcome:
         """Run calls until the deadline, or until their output has ``room`` bytes. Return the last outcome."""
@@ -81,14 +80,15 @@ class _Series(ABC, Generic[_Source]):
         now = self._services.now
         index, source, started_at = self._progress
         while True:
-            outcome = self._invoke(source, calls[index])
+            name, key, arguments, _ = calls[index]
+            outcome = self._invoke(source, name, key, arguments)
             index += 1
             room -= len(outcome.result) + len(outcome.record)
             if index == len(calls) or room <= 0 or (ended_at := now()) >= deadline:
                 return outcome
             if (next_source := self._next_source(source, outcome, calls[index])) is None:
                 return outcome
-            self._finished.append((outcome, ended_at - started_at))
+            self._finished.append((name, outcome, ended_at - started_at))
             source = next_source
             started_at = ended_at
             self._progress = (index, source, started_at)
@@ -122,8 +122,7 @@ class CommandSeries(_Series[Transaction]):
         outcomes, last = yield from self._run(deadline, size_max)
         return outcomes, *_state_after(last, outcomes[-1])
 
-    def _invoke(self, source: Transaction, call: Invocation) -> Outcome:
-        name, key, arguments, _ = call
+    def _invoke(self, source: Transaction, name: str, key: bytes | None, arguments: bytes) -> Outcome:
         outcome = self._invoker.run_transaction(name, source, Transaction.invoke, (self._targets[name], arguments))
         if key and outcome.error is None:
             # Join the idempotency key to the command's writes, so that both are kept or discarded together.
@@ -179,8 +178,7 @@ class QuerySeries(_Series[QueryView]):
         self._invoker.query_count += len(outcomes)
         return [outcome.result for outcome in outcomes]
 
-    def _invoke(self, source: QueryView, call: Invocation) -> Outcome:
-        name, _, arguments, _ = call
+    def _invoke(self, source: QueryView, name: str, key: bytes | None, arguments: bytes) -> Outcome:
         return self._invoker.run_query(name, source, self._targets[name], arguments)
 
     def _next_source(self, source: QueryView, outcome: Outcome, next_call: Invocation) -> QueryView | None:

@@ -160,7 +160,7 @@ def _in_other_namespace(key: bytes) -> bytes:
 
 
 def is_unused(spaces: Mapping[str, Space], key: bytes) -> bool:
-    """Return whether neither namespace has an idempotency key, so that `recall` would find nothing."""
+    """Return whether neither namespace has an idempotency key, which need not be `scoped`."""
     records = spaces.get(KEYS, EMPTY)
     return records.get(key[:KEY_SIZE]) is None and records.get(_in_other_namespace(key)) is None
 
