@@ -270,6 +270,8 @@ def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]
             yield f"attribute {path}"
     # The schema lists every class that could have been stored. Report only the classes that occur in a record.
     lacking = definition.lacking_fields(schema)
+    if not lacking:
+        return
     layouts = stored_layouts(_reachable(definition, schema, spaces), definition.name, lacking)
     for name in sorted(lacking.keys() & layouts.keys()):
         label = name.removeprefix(ENUM_PREFIX)

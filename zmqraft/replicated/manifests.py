@@ -9,7 +9,7 @@ two versions.
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -18,7 +18,7 @@ import msgpack
 from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import SchemaError, shown
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
+from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -51,11 +51,11 @@ class Interface(NamedTuple):
 
 def encode(catalog: Catalog) -> bytes:
     """Return the encoded manifest of the objects in a catalog."""
-    interfaces = {}
-    for name, definition in sorted(catalog.definitions.items()):
-        commands = sorted(method for method in catalog.commands if within(method, name))
-        queries = sorted(method for method in catalog.queries if within(method, name))
-        interfaces[name] = Interface(definition.code, commands, queries)
+    interfaces = {name: Interface(each.code, [], []) for name, each in sorted(catalog.definitions.items())}
+    for method, target in sorted(catalog.commands.items()):
+        interfaces[target.definition.name].commands.append(method)
+    for method, target in sorted(catalog.queries.items()):
+        interfaces[target.definition.name].queries.append(method)
     return bytes(msgpack.packb(interfaces))
 
 
@@ -97,9 +97,14 @@ def codes_of(spaces: Mapping[str, Space], name: str) -> list[Code]:
     return [code for code in codes if code is not None]
 
 
-def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
-    """Record the members' code in the `Schema` of each object, so that `check_code` compares other code with it."""
-    for name in [key.decode() for key in writes.space(SCHEMAS).keys()]:  # noqa: SIM118
+def update_schemas(writes: WriteSet, members: Collection[str], names: Iterable[str] | None = None) -> None:
+    """Record the members' code in the `Schema` of each object, so that `check_code` compares other code with it.
+
+    ``names`` limits this to some of the stored objects.
+    """
+    if names is None:
+        names = [key.decode() for key in writes.space(SCHEMAS).keys()]  # noqa: SIM118
+    for name in names:
         schema = read_schema(writes.spaces, name)
         assert schema is not None
         codes = {member_id: code_of(writes.spaces, member_id, name) for member_id in sorted(members)}

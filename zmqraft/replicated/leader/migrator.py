@@ -87,6 +87,10 @@ class Migrator:
         # The objects whose upgrade was too large for the free disk space. They are in `failures`, too, but their
         # upgrade is retried once there is space.
         self._oversized_upgrades: set[str] = set()
+        # The names of the commands, by top-level object.
+        self._commands: dict[str, set[str]] = {name: set() for name in services.catalog.definitions}
+        for command, target in services.catalog.commands.items():
+            self._commands[target.definition.name].add(command)
 
     def announce(self, member_id: str, manifest: bytes) -> None:
         """Store the manifest of a member. If it has changed, the next `run` plans the migrations again."""
@@ -172,7 +176,7 @@ class Migrator:
                 self._put_off_upgrades(names, size, size_max)
                 return False
             self._round.add_transaction(transaction, outcome.record)
-        self._update_schemas()
+        self._update_schemas(names)
         return True
 
     def _record_failure(self, names: list[str], step: migration.Step, outcome: Outcome) -> None:
@@ -216,9 +220,10 @@ class Migrator:
         self._oversized_upgrades.update(names)
         self.replan_at = self._services.now() + _REPLAN_INTERVAL
 
-    def _update_schemas(self) -> None:
+    def _update_schemas(self, names: list[str] | None = None) -> None:
+        """Record the members' code in the schemas of some objects, or of all."""
         writes = WriteSet(self._round.spaces)
-        manifests.update_schemas(writes, self._round.members)
+        manifests.update_schemas(writes, self._round.members, names)
         self._round.add_writes(writes)
 
     def _plan(self, names: list[str], members: Sequence[str]) -> None:
@@ -263,8 +268,7 @@ class Migrator:
             self.running[name] = _Progress(steps, next_step)
         except StopIteration:
             self.running.pop(name, None)
-        commands = {key for key, target in self._services.catalog.commands.items() if target.definition is definition}
         if name not in self.running and definition.may_access(self._round.spaces):
-            self.runnable |= commands
+            self.runnable |= self._commands[name]
         else:
-            self.runnable -= commands
+            self.runnable -= self._commands[name]
