@@ -21,6 +21,7 @@ from bench.scenarios.compare import compare
 from bench.scenarios.distance import distance
 from bench.scenarios.goals import goals
 from bench.scenarios.large import large
+from bench.scenarios.libraries import dqlite, hashicorp
 from bench.scenarios.pipelining import pipelining
 from bench.scenarios.resources import memory
 from bench.scenarios.restore import restore
@@ -45,8 +46,10 @@ cli = click.Group(
         check,
         compare,
         distance,
+        dqlite,
         features,
         goals,
+        hashicorp,
         install_zmq_raft,
         large,
         long_log,

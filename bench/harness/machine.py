@@ -21,14 +21,18 @@ def describe(directory: Path, rounds: int) -> str:
     cpu = model[1].strip() if model else platform.machine()
     load, _, _ = os.getloadavg()
     progress(f"load average before the benchmark: {load:.2f}")
-    runs = f"Medians of {rounds} runs." if rounds > 1 else "From a single run."
+    runs = f"Medians of {rounds} runs" if rounds > 1 else "From a single run"
     return (
         f"{MACHINE_PREFIX}{len(os.sched_getaffinity(0))} cores ({cpu}), "
-        f"Linux {platform.release()}, {file_system(directory)}, "
-        f"{describe_python()}, libzmq {zmq.zmq_version()} "
-        f"and zmqraft {zmqraft.__version__} ({BUILD}).\n"
-        f"{runs}"
+        f"{file_system(directory)}, {describe_python()}, libzmq {zmq.zmq_version()} and zmqraft ({BUILD}).\n"
+        f"{runs} of {describe_versions()}."
     )
+
+
+def describe_versions() -> str:
+    """Return the versions that differ between the tables of a page, because they are measured at different times."""
+    kernel = ".".join(platform.release().split(".")[:2])
+    return f"zmqraft {zmqraft.__version__} on Linux {kernel}"
 
 
 def describe_python() -> str:

@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 
 _TIMEOUT_S = 60.0
 #: The duration of the warm-up, as a fraction of the measurement.
-_WARM_UP = 0.2
+WARM_UP = 0.2
 #: A new process is slow until it has copied the pages that it shares with its parent, and specialized its bytecode.
 _PROCESS_WARM_UP_WRITES = 30
 #: The interval between new writes after the leader is killed.
@@ -55,7 +55,7 @@ async def _writable(connect: Connect) -> AsyncIterator[Calls]:
         yield calls
 
 
-async def _rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> float:
+async def calls_per_s(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> float:
     """Repeat each call in its own coroutine, and return the total calls per second after a warm-up.
 
     Recording latencies would slow down the fastest clients.
@@ -68,7 +68,7 @@ async def _rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float
             count += 1
         return count
 
-    for duration in (_WARM_UP * seconds, seconds):
+    for duration in (WARM_UP * seconds, seconds):
         started = time.perf_counter()
         counts = await asyncio.gather(*(repeat(call, started + duration) for call in calls))
     return sum(counts) / (time.perf_counter() - started)
@@ -76,21 +76,21 @@ async def _rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float
 
 async def writes_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
     async with _writable(connect) as calls:
-        return await _rate([over_keys(calls.put)] * concurrency, seconds)
+        return await calls_per_s([over_keys(calls.put)] * concurrency, seconds)
 
 
 async def batched_writes_per_s(connect: Connect, seconds: float, batch_size: int = 100) -> float:
     """Return the keys written per second, with all `KEYS` in flight."""
     batches = [KEYS[start : start + batch_size] for start in range(0, len(KEYS), batch_size)]
     async with _writable(connect) as calls:
-        return batch_size * await _rate([partial(calls.update, batch) for batch in batches], seconds)
+        return batch_size * await calls_per_s([partial(calls.update, batch) for batch in batches], seconds)
 
 
 async def connection_writes_per_s(connect: Connect, seconds: float, connections: int) -> float:
     """Write through several connections of this process, each with one call in flight."""
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(_writable(connect)) for _ in range(connections)]
-        return await _rate([over_keys(calls.put) for calls in clients], seconds)
+        return await calls_per_s([over_keys(calls.put) for calls in clients], seconds)
 
 
 def process_writes_per_s(
@@ -103,7 +103,7 @@ def process_writes_per_s(
             for key in KEYS[:_PROCESS_WARM_UP_WRITES]:
                 await calls.put(key)
             await asyncio.to_thread(barrier.wait, _TIMEOUT_S)
-            rates.put(await _rate([over_keys(calls.put)], seconds))
+            rates.put(await calls_per_s([over_keys(calls.put)], seconds))
             # Shutting down would take CPU time from the processes that are still measuring.
             await asyncio.to_thread(barrier.wait, _TIMEOUT_S)
 
@@ -121,7 +121,7 @@ def process_writes_per_s(
 async def reads_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
     async with _writable(connect) as calls:
         await asyncio.gather(*map(calls.put, KEYS))
-        return await _rate([over_keys(calls.get)] * concurrency, seconds)
+        return await calls_per_s([over_keys(calls.get)] * concurrency, seconds)
 
 
 async def make_calls(connect: Connect, operation: str, count: int, in_flight: int = 1000) -> None:
@@ -198,7 +198,7 @@ async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int 
 
     async with contextlib.AsyncExitStack() as stack:
         idle = [await stack.enter_async_context(_writable(connect)) for _ in range(contenders)]
-        return await _rate([acquire] * contenders, seconds)
+        return await calls_per_s([acquire] * contenders, seconds)
 
 
 async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) -> float:
@@ -244,7 +244,7 @@ def calls_per_s_of_threads(put: Callable[[str], object], seconds: float, threads
 
     keys = itertools.cycle(KEYS)
     with ThreadPoolExecutor(threads) as pool:
-        for duration in (_WARM_UP * seconds, seconds):
+        for duration in (WARM_UP * seconds, seconds):
             started = time.perf_counter()
             count = sum(pool.map(repeat, [started + duration] * threads))
         return count / (time.perf_counter() - started)

@@ -238,7 +238,8 @@ def _capacity_report(directory: Path, count: int) -> str:
     with Worker(directory / "capacity.out", _measure_capacities, count) as worker:
         capacities = worker.receive()
     table = markdown_table(["item", "bytes", "count", "sustainable rate"], [each.cells() for each in capacities])
-    return f"{table}\n\nJobs, rows and writes hold {_TEXT_LENGTH} bytes of text. Rows have keys of {_KEY_LENGTH} bytes."
+    sizes = f"Jobs, rows and writes hold {_TEXT_LENGTH} bytes of text. Rows have keys of {_KEY_LENGTH} bytes."
+    return f"{table}\n\nFrom {machine.describe_versions()}. {sizes}"
 
 
 # --- peak memory ------------------------------------------------------------------------------------------------------

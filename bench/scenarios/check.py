@@ -26,7 +26,7 @@ from typing import Any, Final
 import click
 
 from bench import CHECKOUT
-from bench.guards import imports, output, reads, server, state, submit, watch
+from bench.guards import imports, mixed, output, reads, server, state, submit, watch
 from bench.harness.cluster import BenchmarkCluster
 from bench.harness.loadgen import Load, ZmqCluster
 from bench.harness.options import scenario
@@ -73,7 +73,7 @@ CALLS: Final = {
 }
 STREAMING: Final = ("producing", "reading a backlog")
 #: The modules with further limits, one for each interface.
-GUARDS: Final = (reads, submit, watch, output, state, server, imports)
+GUARDS: Final = (reads, mixed, submit, watch, output, state, server, imports)
 _ENTRY_COUNT: Final = 30_000
 _IN_FLIGHT: Final = 1000
 _CALL_COUNT: Final = 5000

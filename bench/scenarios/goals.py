@@ -29,6 +29,7 @@ from bench.harness.toolchain import missing_tools
 from bench.scenarios import transactions
 from bench.systems.baseline import Baseline
 from bench.systems.machines import EmbeddedMachine, MachineServer
+from bench.systems.mix import EmbeddedMix, MixServer
 from bench.systems.third_party import BlockingEtcd, Etcd, Nats, Redis, ThirdParty
 from bench.systems.zmqraft import (
     Applications,
@@ -237,6 +238,8 @@ def _goals() -> list[Goal]:
         like_objects("machine", "one write on a follower", follower_latency, peer),
         like_objects("machine", "1,000 in flight on the leader", writes, peer),
         like_objects("machine", "1,000 in flight on a follower", follower_writes, peer),
+        Goal("mix", "1,000 in flight on the leader", writes(EmbeddedMix), writes(peer, label="puts")),
+        Goal("mix", "1,000 in flight through `Client`", writes(MixServer), writes(client, label="puts")),
         like_objects("cpu", "a state machine's write on the leader", write_cpu, peer),
         like_objects("cpu", "its write from a client", write_cpu, client),
         like_objects("cpu", "its read from a client", read_cpu, client),
@@ -251,7 +254,7 @@ ROWS = [*dict.fromkeys(goal.row for goal in GOALS)]
 #: The rows of docs/performance.md. The others guide development, or repeat another table.
 _PUBLISHED_ROWS = [row for row in ROWS if row not in ("latency", "put", "log", "failover", "flap", "cpu", "sequential")]
 #: For these, the page shows only the ratio, because another table has the figure that they are compared with.
-_RELATIVE_ROWS = ("busy", "keys", "bulk", "machine")
+_RELATIVE_ROWS = ("busy", "keys", "bulk", "machine", "mix")
 
 
 @scenario
@@ -298,7 +301,7 @@ def _publish(header: Sequence[str], lines: Mapping[Goal, Sequence[str]], environ
         if goal.row in _RELATIVE_ROWS
     ]
     table = markdown_table(["variant", "compared with", "measure", "ratio (range)"], relative)
-    replace_table(DOCS / "performance.md", table)
+    replace_table(DOCS / "performance.md", f"{table}\n\n{environment}")
 
 
 def _measure(run: Run, selected: Sequence[Goal], rounds: int) -> dict[Figure, list[float]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 import signal
@@ -24,7 +25,9 @@ from bench.features.rows import ROWS
 from bench.harness.delay import missing_for_delay
 from bench.harness.processes import BenchError, python_environment
 from bench.harness.toolchain import missing_tools
-from bench.scenarios import compare, goals, scale, streaming
+from bench.scenarios import compare, goals, libraries, scale, streaming
+from bench.systems.hashicorp import Hashicorp
+from bench.systems.sql import Dqlite
 from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
 from support.clusters.local_cluster import wait_for
@@ -195,7 +198,7 @@ def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    "rows", ["get query threads locks watch flap dict", "django put busy keys callers", "cpu sequential"]
+    "rows", ["get query threads locks watch flap dict", "django put busy keys callers", "cpu sequential mix"]
 )
 def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None:
     if "django" in rows:
@@ -205,6 +208,29 @@ def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None
     status, output, errors = bench(f"goals {rows} --rounds 1 --seconds 0.1")
     assert status == 0, errors
     assert set(re.findall(r"^\| (\w+): [^|]*\| +\d", output, re.M)) == set(rows.split())
+
+
+def test_hashicorp_measures_our_side(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The driver is not part of a checkout, so a constant rate stands in for it."""
+    other = Mock(writes_per_s=lambda *_: 1000, version=lambda: "1.0")
+    other.name = Hashicorp.name
+    monkeypatch.setattr(Hashicorp, "running", lambda *_: contextlib.nullcontext(other))
+    monkeypatch.setattr(libraries, "_TASK_COUNTS", (1, 12))
+    status, output, errors = bench(f"hashicorp {sys.executable} --rounds 1 --seconds 0.1")
+    assert status == 0, errors
+    assert len(re.findall(r"^\| [^|]+\| +[\d,]+/s \| +1,000/s \|", output, re.M)) == 8
+
+
+def test_dqlite(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if missing := Dqlite().missing_dependency():
+        pytest.skip(missing)
+    page = Path(shutil.copy(libraries.DOCS / "performance.md", tmp_path))
+    monkeypatch.setattr(libraries, "DOCS", tmp_path)
+    status, output, errors = bench("dqlite --rounds 1 --seconds 0.1 --docs")
+    assert status == 0, errors
+    table = output.partition("\n\n")[0]
+    assert len(re.findall(r"^\| `\w+`, [^|]+(\| +[\d,]+/s ){2}\|", table, re.M)) == 6
+    assert f"{table}\n\nFrom a single run of zmqraft {__version__} on Linux " in page.read_text()
 
 
 def measured_rows(output: str) -> list[str]:

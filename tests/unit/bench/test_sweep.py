@@ -45,6 +45,8 @@ def test_reports_median_and_fraction_of_baseline() -> None:
         "the backup has | appends to replay",
         "in flight | baseline",
         "streaming | zmqraft",
+        "calls | zmqraft",
+        "SQL statements | zmqraft",
         "calls in flight | events per entry",
         "step | elapsed time",
         "item | bytes",
