@@ -99,7 +99,8 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
     notes = []
     details = []
     try_encode = _limited(encode)
-    info = _class_info(type(error))
+    cls: type = type(error)
+    info = _class_info(cls)
     with _skip_on_error:
         message = str(error)[:_TEXT_LENGTH_MAX]
     with _skip_on_error:
