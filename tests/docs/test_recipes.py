@@ -120,7 +120,7 @@ def test_shared_state(cluster: ScriptCluster) -> None:
 
 def test_lifespan_delivers_the_events_of_a_server_that_stops_during_an_outage(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    source = (ROOT / "examples/fastapi_producer.py").read_text(encoding="utf-8")
+    source = (ROOT / "examples" / "fastapi_producer.py").read_text(encoding="utf-8")
     (tmp_path / "app.py").write_text(source.replace("timeout=10", "timeout=1000"))
     with LocalCluster(size=1) as local:
         peer_id = local.leader().id
