@@ -134,7 +134,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(series.CommandSeries, "_invoke", "key and outcome.error is None", "False"),
+        changed(series.CommandSeries, "_run_calls", "key and outcome.error is None", "False"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",
@@ -205,12 +205,12 @@ OBJECTS = (
     Mutant(
         "objects: a failed command keeps its writes",
         "",
-        changed(series, "_state_after", "outcome.error is None", "True"),
+        changed(series, "state_after", "outcome.error is None", "True"),
     ),
     RareMutant(
-        "objects: the failed last call of a series keeps its writes",
+        "objects: a failed call inside a series keeps its writes",
         "",
-        changed(series.CommandSeries, "run", "_state_after(last, outcomes[-1])", "(last.spaces, last.revision)"),
+        changed(series.CommandSeries, "_next_source", "outcome.error is None", "True"),
         "unit/replicated/leader/test_executor.py::test_failure_in_series_affects_only_its_call",
     ),
     Mutant(

@@ -28,6 +28,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zmqraft._logging import get_logger
@@ -47,7 +48,7 @@ from zmqraft.replicated.leader import sessions
 from zmqraft.replicated.leader.clock import LEAP, LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
 from zmqraft.replicated.leader.migrator import Migrator
 from zmqraft.replicated.leader.round import Round, state_size
-from zmqraft.replicated.leader.series import CommandSeries
+from zmqraft.replicated.leader.series import CommandSeries, state_after
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.timer_runner import TimerRunner
 from zmqraft.replicated.leader.worker import Steps
@@ -118,6 +119,9 @@ _NEW_WORK_USAGE_MAX: Final = 0.9
 _COMMAND_USAGE_MAX: Final = 1.0
 #: The spaces that determine when a timer or a lease is due.
 _SCHEDULES: Final = (timers.SCHEDULE, timers.ENDED, timers.RETRYING, timers.EXPIRY)
+#: These return the parts of an `Outcome`.
+_record: Final = attrgetter("record")
+_result: Final = attrgetter("result")
 
 
 @dataclass(slots=True, eq=False)
@@ -480,7 +484,10 @@ class Executor:
             if isinstance(admitted, bytes):
                 new_results = [admitted]
             elif admitted.context.usage < _NEW_WORK_USAGE_MAX:
-                new_results = yield from self._run_series(batch[len(results) :], caller, admitted, deadline, room)
+                series = CommandSeries(self._services, batch[len(results) :], caller, admitted, self._versioning)
+                outcomes, last = yield from series.run(deadline, room)
+                self._round.advance(*state_after(last, outcomes[-1]), b"".join(map(_record, outcomes)))
+                new_results = [*map(_result, outcomes)]
             else:
                 result = yield from self._run_near_quota(call, caller, admitted)
                 if result == SKIPPED:
@@ -490,20 +497,11 @@ class Executor:
             results_size += sum(map(len, new_results))
         return results + [SKIPPED] * (len(batch) - len(results))
 
-    def _run_series(
-        self, calls: list[Invocation], caller: Caller, first: Transaction, deadline: float, size_max: int
-    ) -> Steps[list[bytes]]:
-        """Run the first call and some of the following ones, and return their results."""
-        series = CommandSeries(self._services, calls, caller, first, self._versioning)
-        outcomes, spaces, revision = yield from series.run(deadline, size_max)
-        self._round.advance(spaces, revision, b"".join([outcome.record for outcome in outcomes]))
-        return [outcome.result for outcome in outcomes]
-
     def _run_near_quota(self, call: Invocation, caller: Caller, transaction: Transaction) -> Steps[bytes]:
         """Run one call while the quota or a disk is nearly full, and discard it if it needs too much space."""
         name, _, _, _ = call
         series = CommandSeries(self._services, [call], caller, transaction, self._versioning)
-        (outcome,), _, _ = yield from series.run(math.inf, BATCH_SIZE)
+        (outcome,), _ = yield from series.run(math.inf, BATCH_SIZE)
         if outcome.error is not None:
             return outcome.result
         adds_work = self._services.catalog.commands[name].adds_work or transaction.adds_work

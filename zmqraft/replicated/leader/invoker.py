@@ -149,7 +149,7 @@ class Invoker:
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
         started_at = now()
-        run = partial(self.run_transaction, name, transaction, function, args, is_bulk=is_bulk)
+        run = partial(self.run_transaction, function, name, transaction, *args, is_bulk=is_bulk)
         if transaction.context.versioning.is_upgrade:
             run = partial(_without_collector, transaction, run, seconds_max=2 * timeout)
         ending = yield TimedCall(run, timeout)
@@ -158,7 +158,8 @@ class Invoker:
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), error=message)
-        outcome = self.outcome_of(name, ending, "upgrade_timeout" if is_bulk else "command_timeout")
+        limit_name = "upgrade_timeout" if is_bulk else "command_timeout"
+        outcome: Outcome = self.report_timeout(name, ending, limit_name) if isinstance(ending, Aborted) else ending
         # Do not count the steps of a migration. They are allowed to be slow, and the `Migrator` reports their failures.
         if not is_bulk:
             self.count([(name, outcome, seconds)])
@@ -173,13 +174,7 @@ class Invoker:
             transaction.close()
 
     def run_transaction(
-        self,
-        name: str,
-        transaction: Transaction,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        *,
-        is_bulk: bool = False,
+        self, function: Callable[..., Any], name: str, transaction: Transaction, *args: Any, is_bulk: bool = False
     ) -> Outcome:
         """Run a function in a transaction, and encode its result and its writes. This never raises."""
         size_max = SIZE_MAX
@@ -212,10 +207,8 @@ class Invoker:
         except BaseException as error:
             return self._failure(name, target.definition, view.scope, error)
 
-    def outcome_of(self, name: str, ending: Outcome | Aborted, limit_name: str = "command_timeout") -> Outcome:
-        """Return the outcome of a `TimedCall`, and log a timeout. ``limit_name`` names that in `ObjectLimits`."""
-        if not isinstance(ending, Aborted):
-            return ending
+    def report_timeout(self, name: str, ending: Aborted, limit_name: str = "command_timeout") -> Outcome:
+        """Log that a call has exceeded the limit with this name in `ObjectLimits`, and return its outcome."""
         timeout = getattr(self._limits, limit_name)
         message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit_name}), and nothing was changed"
         logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)

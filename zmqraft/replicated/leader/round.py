@@ -135,13 +135,14 @@ class Round:
 
     def add_transaction(self, writes: WriteSet, record: bytes) -> None:
         """Add a transaction to the round. ``record`` is its encoding for the log."""
-        # The library's bookkeeping, such as a session record, has the revision 0, and does not advance the revision.
-        self.advance(writes.spaces, writes.revision or self.revision, record)
+        self.advance(writes.spaces, writes.revision, record)
 
     def advance(self, spaces: dict[str, Space], revision: int, record: bytes) -> None:
         """Continue from the state after some transactions. ``record`` is their concatenated encoding for the log."""
         self.spaces = spaces
-        self.revision = revision
+        # The library's bookkeeping, such as a session record, has the revision 0, and does not advance the revision.
+        if revision:
+            self.revision = revision
         if record:
             self.records.append(record)
             self.size += len(record)
@@ -149,7 +150,7 @@ class Round:
     def add_writes(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
         """Add the library's own writes to the round. The log records ``caller`` and ``name`` as their source."""
         if writes.writes:
-            self.add_transaction(writes, pack_writes(writes, caller, name))
+            self.advance(writes.spaces, writes.revision, pack_writes(writes, caller, name))
 
     def space_error(self, name: str, transaction: Transaction, usage_max: float) -> DiskFullError | None:
         """Return why the transaction of a command must be discarded for lack of space, or None to keep it.

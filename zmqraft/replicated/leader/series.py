@@ -10,9 +10,10 @@ Only the owner counts the calls and keeps their writes, from one reading of the 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
 from zmqraft.protocol.keys import Caller
@@ -20,8 +21,9 @@ from zmqraft.replicated.leader import sessions
 from zmqraft.replicated.leader.invoker import Outcome
 from zmqraft.replicated.leader.round import pack_writes
 from zmqraft.replicated.leader.services import Services
-from zmqraft.replicated.leader.worker import Steps, TimedCall
+from zmqraft.replicated.leader.worker import Aborted, Steps, TimedCall
 from zmqraft.replicated.messages import Invocation
+from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.records import Space, Store, WriteSet
 from zmqraft.replicated.store.transaction import Context, Transaction
@@ -31,14 +33,22 @@ _Source = TypeVar("_Source")
 
 #: Seconds after which a series starts no further call. So only its last call can be slow, or be aborted.
 _SERIES_SECONDS: Final = 0.002
+#: Returns the outcome of a finished call.
+_outcome: Final = itemgetter(1)
 
 
 class _Series(ABC, Generic[_Source]):
     """Runs the first of ``calls`` on the source ``first``, and as many of the following ones as it can."""
 
+    #: The methods by name.
+    _targets: Mapping[str, Target]
+    #: Runs a call, given its name, source, method and arguments. It never raises.
+    _invoke: Callable[[str, _Source, Target, bytes], Outcome]
+    #: Frees the source of the last call, given its name, source and seconds. That call may still be running.
+    _close: Callable[[str, _Source, float], None]
+
     def __init__(self, services: Services, calls: Sequence[Invocation], first: _Source) -> None:
         self._services = services
-        self._invoker = services.invoker
         self._calls = calls
         # The name, outcome and seconds of each call before the running one.
         self._finished: list[tuple[str, Outcome, float]] = []
@@ -47,18 +57,13 @@ class _Series(ABC, Generic[_Source]):
         self._progress = (0, first, services.now())
 
     @abstractmethod
-    def _invoke(self, source: _Source, name: str, key: bytes | None, arguments: bytes) -> Outcome:
-        """Run a call. ``key`` is its idempotency key, if any. This never raises."""
-
-    @abstractmethod
     def _next_source(self, source: _Source, outcome: Outcome, next_call: Invocation) -> _Source | None:
         """Free the source of a finished call, and return that of the next one. Return None to end the series."""
 
-    @abstractmethod
-    def _close(self, source: _Source, name: str, seconds: float) -> None:
-        """Free the source of the last call, which may still be running."""
+    def _remember(self, source: _Source, name: str, key: bytes, outcome: Outcome) -> None:
+        """Store the idempotency key of a successful call. A query has no use for one."""
 
-    def _run(self, deadline: float, size_max: int) -> Steps[tuple[list[Outcome], _Source]]:
+    def run(self, deadline: float, size_max: int) -> Steps[tuple[list[Outcome], _Source]]:
         """Return the outcomes of the calls that were run, and the source of the last one."""
         services = self._services
         deadline = min(deadline, services.now() + _SERIES_SECONDS)
@@ -68,11 +73,12 @@ class _Series(ABC, Generic[_Source]):
         index, source, started_at = self._progress
         seconds = services.now() - started_at
         name, _, _, _ = self._calls[index]
-        self._close(source, name, seconds)
-        finished = self._finished[:index]
-        finished.append((name, self._invoker.outcome_of(name, ending), seconds))
-        self._invoker.count(finished)
-        return [outcome for _, outcome, _ in finished], source
+        self._close(name, source, seconds)
+        if isinstance(ending, Aborted):
+            ending = services.invoker.report_timeout(name, ending)
+        finished = [*self._finished[:index], (name, ending, seconds)]
+        services.invoker.count(finished)
+        return [*map(_outcome, finished)], source
 
     def _run_calls(self, deadline: float, room: int) -> Outcome:
         """Run calls until the deadline, or until their output has ``room`` bytes. Return the last outcome."""
@@ -81,7 +87,9 @@ class _Series(ABC, Generic[_Source]):
         index, source, started_at = self._progress
         while True:
             name, key, arguments, _ = calls[index]
-            outcome = self._invoke(source, name, key, arguments)
+            outcome = self._invoke(name, source, self._targets[name], arguments)
+            if key and outcome.error is None:
+                self._remember(source, name, key, outcome)
             index += 1
             room -= len(outcome.result) + len(outcome.record)
             if index == len(calls) or room <= 0 or (ended_at := now()) >= deadline:
@@ -111,30 +119,25 @@ class CommandSeries(_Series[Transaction]):
     ) -> None:
         super().__init__(services, calls, first)
         self._targets = services.catalog.commands
+        self._invoke = partial(services.invoker.run_transaction, Transaction.invoke)
+        self._close = services.invoker.close_transaction
         self._caller = caller
         self._versioning_of = versioning_of
         name, _, _, code = calls[0]
         # The context of each method and code that may run.
         self._contexts: dict[tuple[str, bytes], Context] = {(name, code): first.context}
 
-    def run(self, deadline: float, size_max: int) -> Steps[tuple[list[Outcome], dict[str, Space], int]]:
-        """Return the outcomes of the calls that were run, and the spaces and the revision after them."""
-        outcomes, last = yield from self._run(deadline, size_max)
-        return outcomes, *_state_after(last, outcomes[-1])
-
-    def _invoke(self, source: Transaction, name: str, key: bytes | None, arguments: bytes) -> Outcome:
-        outcome = self._invoker.run_transaction(name, source, Transaction.invoke, (self._targets[name], arguments))
-        if key and outcome.error is None:
-            # Join the idempotency key to the command's writes, so that both are kept or discarded together.
-            writes = WriteSet(source.spaces)
-            sessions.remember(writes, sessions.scoped(key, self._caller), name, outcome.result, source.time_us)
-            source.spaces.update(writes.spaces)
-            outcome.record += pack_writes(writes)
-        return outcome
+    def _remember(self, source: Transaction, name: str, key: bytes, outcome: Outcome) -> None:
+        # Join the idempotency key to the command's writes, so that both are kept or discarded together.
+        writes = WriteSet(source.spaces)
+        sessions.remember(writes, sessions.scoped(key, self._caller), name, outcome.result, source.time_us)
+        source.spaces.update(writes.spaces)
+        outcome.record += pack_writes(writes)
 
     def _next_source(self, source: Transaction, outcome: Outcome, next_call: Invocation) -> Transaction | None:
         name, key, _, code = next_call
-        spaces, revision = _state_after(source, outcome)
+        # Most commands succeed, and a call for each would cost them a few percent.
+        spaces, revision = (source.spaces, source.revision) if outcome.error is None else state_after(source, outcome)
         if key and not (sessions.is_unused(spaces, key) and sessions.has_room_for_key(spaces, self._services.limits)):
             return None
         if (context := self._contexts.get((name, code))) is None:
@@ -145,11 +148,8 @@ class CommandSeries(_Series[Transaction]):
         source.close()
         return Transaction(self._targets[name].definition, spaces, context, revision + 1)
 
-    def _close(self, source: Transaction, name: str, seconds: float) -> None:
-        self._invoker.close_transaction(name, source, seconds)
 
-
-def _state_after(transaction: Transaction, outcome: Outcome) -> tuple[dict[str, Space], int]:
+def state_after(transaction: Transaction, outcome: Outcome) -> tuple[dict[str, Space], int]:
     """Return the spaces and the revision after a command. One that has failed leaves both as they were."""
     if outcome.error is None:
         return transaction.spaces, transaction.revision
@@ -168,18 +168,12 @@ class QuerySeries(_Series[QueryView]):
         first = self._new_view(code)
         super().__init__(services, calls, first)
         self._targets = services.catalog.queries
+        self._invoke = services.invoker.run_query
+        # If the values were left to the garbage collector, it would free many at once, and hold the GIL meanwhile.
+        self._close = lambda _, view, __: view.forget_values()
         self._store = store
         # The view of each method and code that may run.
         self._views = {(name, code): first}
-
-    def run(self, deadline: float, size_max: int) -> Steps[list[bytes]]:
-        """Return the results of the calls that were run."""
-        outcomes, _ = yield from self._run(deadline, size_max)
-        self._invoker.query_count += len(outcomes)
-        return [outcome.result for outcome in outcomes]
-
-    def _invoke(self, source: QueryView, name: str, key: bytes | None, arguments: bytes) -> Outcome:
-        return self._invoker.run_query(name, source, self._targets[name], arguments)
 
     def _next_source(self, source: QueryView, outcome: Outcome, next_call: Invocation) -> QueryView | None:
         if outcome.error is not None:
@@ -192,10 +186,6 @@ class QuerySeries(_Series[QueryView]):
             self._views[name, code] = view
         source.forget_values()
         return view
-
-    def _close(self, source: QueryView, name: str, seconds: float) -> None:
-        # If the values were left to the garbage collector, it would free many at once, and hold the GIL meanwhile.
-        source.forget_values()
 
 
 def can_query(services: Services, store: Store, name: str, code: bytes) -> bool:
