@@ -121,6 +121,51 @@ ZR_CRC_TARGET static uint32_t zr_crc_hardware(uint32_t crc, const unsigned char 
 }
 #endif
 
+#if defined(ZR_CRC_HARDWARE) && defined(__x86_64__) && defined(__linux__) && !defined(__clang__) && __GNUC__ >= 6
+/* On AMD's first Zen cores, CRC instructions do not overlap, so lanes gain nothing. Carry-less multiplication is faster
+   there. It folds long data into one block with the same CRC. */
+#define ZR_CRC_FOLDING 1
+#include <wmmintrin.h>
+
+#define ZR_CRC_BLOCK 64
+
+/* The factors that move the low and the high half of 16 bytes forward by a block. */
+static uint64_t zr_crc_factors[2];
+
+/* Return x to a power, modulo the polynomial, in the bit order of a CRC. */
+static uint32_t zr_crc_power(unsigned exponent)
+{
+  uint32_t value = 0x80000000u;
+  while (exponent--)
+    value = value >> 1 ^ (0x82F63B78u & (0u - (value & 1)));
+  return value;
+}
+
+__attribute__((target("pclmul")))
+static inline __m128i zr_crc_fold(__m128i part, __m128i factors, const unsigned char *next)
+{
+  __m128i moved = _mm_xor_si128(_mm_clmulepi64_si128(part, factors, 0x00), _mm_clmulepi64_si128(part, factors, 0x11));
+  return _mm_xor_si128(moved, _mm_loadu_si128((const __m128i *) next));
+}
+
+__attribute__((target("pclmul"))) static uint32_t zr_crc_folding(uint32_t crc, const unsigned char *data, size_t size)
+{
+  __m128i block[4], factors;
+  if (size < 8 * ZR_CRC_BLOCK)
+    return zr_crc_hardware(crc, data, size);
+  factors = _mm_loadu_si128((const __m128i *) zr_crc_factors);
+  memcpy(block, data, ZR_CRC_BLOCK);
+  block[0] = _mm_xor_si128(block[0], _mm_cvtsi32_si128((int) crc));
+  for (data += ZR_CRC_BLOCK, size -= ZR_CRC_BLOCK; size >= ZR_CRC_BLOCK; data += ZR_CRC_BLOCK, size -= ZR_CRC_BLOCK) {
+    block[0] = zr_crc_fold(block[0], factors, data);
+    block[1] = zr_crc_fold(block[1], factors, data + 16);
+    block[2] = zr_crc_fold(block[2], factors, data + 32);
+    block[3] = zr_crc_fold(block[3], factors, data + 48);
+  }
+  return zr_crc_hardware(zr_crc_hardware(0, (const unsigned char *) block, ZR_CRC_BLOCK), data, size);
+}
+#endif
+
 static uint32_t (*zr_crc)(uint32_t, const unsigned char *, size_t) = zr_crc_software;
 
 static void zr_crc_choose(int hardware)
@@ -140,6 +185,13 @@ static void zr_crc_choose(int hardware)
   if (hardware && zr_crc_has_hardware()) {
     zr_crc_prepare_lanes();
     zr_crc = zr_crc_hardware;
+#ifdef ZR_CRC_FOLDING
+    if (__builtin_cpu_is("znver1") && __builtin_cpu_supports("pclmul")) {
+      zr_crc_factors[0] = zr_crc_power(8 * ZR_CRC_BLOCK + 31);
+      zr_crc_factors[1] = zr_crc_power(8 * ZR_CRC_BLOCK - 33);
+      zr_crc = zr_crc_folding;
+    }
+#endif
   }
 #else
   (void) hardware;
