@@ -213,3 +213,13 @@ def test_advice_names_the_namespace(store: tuple[Client, Path], tmp_path: Path) 
     both.write_text(json.dumps({"my staging": section}))
     result = run_command("doctor", "-c", both, "--ns", "my staging")
     assert f"-c {both} --ns 'my staging'" in " ".join(result.stdout.decode().split())
+
+
+def test_advice_about_an_address_names_the_namespace(store: tuple[Client, Path], tmp_path: Path) -> None:
+    section = dict(read_config_file(store[1]), local=False)
+    (peer,) = section["peers"]
+    section["peers"] = [{**peer, "url": free_url()}]
+    both = tmp_path / "both.json"
+    both.write_text(json.dumps({"staging": section}))
+    result = run_command("member", "list", "-c", both, "--ns", "staging", "-u", peer["url"])
+    assert f"member update -c {both} --ns staging." in " ".join(result.stderr.decode().split())
